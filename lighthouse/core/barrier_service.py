@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from lighthouse.common.deadlines import FIRST_WRITER_S, SILENCES
@@ -24,6 +24,7 @@ from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import JobView
 from lighthouse.core.save_comparison import Agreement, SaveDigests, agreement_of
 from lighthouse.core.shared_work import Result, SharedWork, Work
+from lighthouse.core.storage_reports import STORAGE_ANSWERS, STORAGE_SILENT, StorageReports
 
 BARRIER = "barrier"
 WRITER_BARRIER = "writer"
@@ -76,6 +77,8 @@ class BarrierAction(StrEnum):
     """For a group that has left: others have taken further steps, so its state is not needed.
 
     For one that has ``RESUMED``: the groups in ``awaited`` hold that state, and write the output.
+
+    For one that reports ``STORAGE_SILENT``: it must end.
     """
     NO_WRITER = "no writer"
     """Before the first step, the writer has not appeared in time, or will not be started again."""
@@ -203,12 +206,13 @@ class BarrierService:
         self._without_writer: set[Process] = set()
         # By replica_id, the last process that has reported ``RAISED``, with its head.
         self._raised: dict[str, tuple[Process | None, Head]] = {}
+        self._storage = StorageReports()
 
     # --- events ---------------------------------------------------------------------------------------------
 
     def report(self, stream: object, report: BarrierReport, now_ms: int) -> None:
         """Record a report that arrived on ``stream``, which identifies the connection."""
-        if report.waits_for in (RAISED, WHO_HAS_RAISED):
+        if report.waits_for in (RAISED, WHO_HAS_RAISED, STORAGE_ANSWERS, STORAGE_SILENT):
             return
         name = report.process.replica_id
         at_head = self._by_head.get(report.head)
@@ -288,6 +292,8 @@ class BarrierService:
         """Decide on a report that ``report`` has just recorded. ``view`` is the job's, and is needed only if it waits."""
         if report.waits_for in (RAISED, WHO_HAS_RAISED):
             return self._after_exception(report, report.head or Head(), view)
+        if report.waits_for in (STORAGE_ANSWERS, STORAGE_SILENT):
+            return Answer(self._about_storage(report, report.head or Head(), now_ms))
         at_head = self._by_head[report.head]
         if report.work is not None:
             return self._assign_part(at_head, report, report.work, now_ms)
@@ -309,6 +315,18 @@ class BarrierService:
         others = tuple(name for name in _training_steps(view, head) if processes[name] not in ending)
         has_raised = any(at == head for _, at in self._raised.values())
         return Answer(BarrierAction.FAILED if has_raised else BarrierAction.CONTINUE, awaited=others)
+
+    def _about_storage(self, report: BarrierReport, head: Head, now_ms: int) -> BarrierAction:
+        """Relieve a group with silent storage if another could write the state, or has done so as the writer (rule E12)."""
+        name = report.process.replica_id
+        if report.waits_for == STORAGE_ANSWERS:
+            self._storage.answered(name, head, report.barriers, now_ms)
+            return BarrierAction.CONTINUE
+        at_head = self._by_head.get(replace(head, digest=LEAVING)) or self._by_head.get(head)
+        writer = None if at_head is None or at_head.writer == name else at_head.reports.get(at_head.writer)
+        is_written = writer is not None and bool(writer.written) and not _is_saving(writer)
+        is_relieved = self._storage.relieves(name, head, report.barriers, now_ms)
+        return BarrierAction.RELIEVED if is_relieved or is_written else BarrierAction.CONTINUE
 
     def _assign_part(self, at_head: _GroupsAtHead, report: BarrierReport, work: Work, now_ms: int) -> Answer:
         """Collect the group's results for ``work``, and give it the next part to compute."""

@@ -4,6 +4,7 @@ A front end only writes its own format, in a function or block that ``Checkpoint
 
 After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``RestorePoint``. If the
 next step commits without the writer, the new one writes what is missing, before it applies that step's update.
+A writer whose save fails, is skipped or is overdue gives up its role, and the next one makes up for the save.
 
 A save passes through these methods of ``Checkpoints``:
 
@@ -19,10 +20,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 from torch.optim import Optimizer
@@ -36,20 +36,25 @@ from torchft_plus.core.manager.job.events import JobEvents
 from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
-from torchft_plus.core.manager.job.saves.comparison import Comparison, SaveGate
+from torchft_plus.core.manager.job.saves.calls import Call, Pending, Repeatable, Request, RunningSave
+from torchft_plus.core.manager.job.saves.calls import Save as Save
+from torchft_plus.core.manager.job.saves.comparison import SaveGate
 from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
+from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.job.saves.storage_errors import (
     SaveDeclined,
     cause_of,
     is_collective_error,
     is_storage_error,
 )
+from torchft_plus.core.manager.job.saves.storage_watch import Stakes, StorageWatch
 from torchft_plus.core.manager.job.saves.writer import Writer
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.core.process.settings_error import SettingsError
+from torchft_plus.core.process.verify_orders import AUTOSAVE
 from torchft_plus.core.state.errors import ModifiedInStepError, StateError
 from torchft_plus.core.state.model.side_effects import no_new_state
 
@@ -57,137 +62,11 @@ logger = logging.getLogger(__name__)
 
 _MAX_NAME = 300
 _SKIPPED = "a checkpoint was skipped, because the storage is too slow or does not answer"
+_OVERDUE = "a checkpoint is taking much longer than expected, so the storage may have stopped answering"
 _FAILED_EVERYWHERE = (
     "saving has now failed in every group. Training continues, but until a save succeeds, a stop or the loss of all"
     " groups may cost every step since the last checkpoint"
 )
-
-
-class Save:
-    """What ``Manager.saving`` yields.
-
-    Attributes:
-        is_writer_group: this group writes. The same on all its ranks, as a sharded save needs.
-        is_writer: this process is rank 0 of that group.
-        written: after the block, whether this group has written without an error.
-    """
-
-    def __init__(self, is_writer_group: bool, rank: int, progress: Callable[[], dict[str, Any]]) -> None:
-        self.is_writer_group = is_writer_group
-        self.is_writer = is_writer_group and rank == 0
-        self.written = False
-        self._progress = progress
-
-    @property
-    def progress(self) -> dict[str, Any]:
-        """The result of ``Manager.progress``, to be stored with the state."""
-        return self._progress()
-
-
-class RunningSave(Save):
-    """A ``Save`` with the members that only our own front ends use."""
-
-    resumable = True
-    """Whether training can resume from what is written. Such checkpoints are reported to the Lighthouse."""
-    skipped = False
-    """This group is the writer, but the storage is behind. ``is_writer_group`` is then False."""
-    background: Future[Any] | None = None
-    """Set this if the write continues after the block. On rank 0 its result must cover all ranks."""
-    committed: Callable[[], object] = staticmethod(lambda: None)
-    """Call once all ranks have written, if older checkpoints are removed next. A death meanwhile then loses no save."""
-    paths: Sequence[str] = ()
-    """The absolute paths of the local files or folders that it writes, the checkpoint last. See ``SavedFiles``."""
-    url = ""
-    """The checkpoint's URL, if it has no ``paths``."""
-    restore_point: RestorePoint | None = None
-    """Set if the save is taken over within the next step. The registered tensors and ``progress`` are those of the request."""
-
-
-@dataclass(frozen=True, slots=True)
-class Request:
-    """A save that a script or framework asks for. Every group that holds the state makes the same requests."""
-
-    name: str = ""
-    """Tells the saves of one step apart, for example by their folder. It must not differ between the groups."""
-    last: bool = False
-    """No step follows. The other groups wait for the writer, and one takes over if it dies or fails."""
-    step: int | None = None
-    """The step for logs, if the front end counts other steps than commits."""
-    discard: Callable[[], object] | None = None
-    """Removes what a failed write has left. Called on rank 0."""
-    local: bool = False
-    """The other ranks of the group take no part, and may not make the call."""
-    every_group: bool = False
-    """Every group that holds the state writes."""
-    strict: bool = False
-    """A failed write raises ``OSError`` at once."""
-    automatic: bool = False
-    """A trainer's loop or the Manager asks for it, so no script expects an exception. An error of any type is then
-    treated like a failure of the storage."""
-    has_strict_option: bool = False
-    """The script could have asked for ``strict``, which the report of a failure then says."""
-    periodic: bool = False
-    """A write in the background that a later one replaces. It is skipped if the storage is behind. Equal on all ranks."""
-    probe: Callable[[], object] | None = None
-    """Reads the storage, on a thread of rank 0. A periodic save needs it if its block would wait for silent storage."""
-    misuse: str = ""
-    """Advice for a script that makes the call only on rank 0. If given, that is detected once rank 1 has continued."""
-    omits: tuple[str, ...] = ()
-    """Registered sources that it does not read. A group that may take it over need not keep their state."""
-    decides_output: bool = False
-    """No later save replaces it, as with the best checkpoint. If the next step commits without a writer that is still
-    writing it, the update waits for that group, so that the save can be taken over until it exists."""
-
-
-@dataclass(slots=True)
-class _Call:
-    """One request, and what has become of it on this rank."""
-
-    request: Request
-    """Replaced if the save turns out to be the last, or is taken over."""
-    head: Head
-    """The last commit at the time of the request, or step 0 if no step had begun."""
-    key: str
-    """Identifies the save at the barrier service."""
-    is_among_leavers: bool
-    """The group had left when it made the call. The keys start over there."""
-    is_own: bool = False
-    """It has been this group's turn to write."""
-    failure: str = ""
-    """Why this group's last attempt has failed on any rank, or empty. Each attempt resets it and the next two fields."""
-    error: BaseException | None = None
-    """This rank's own exception. None if only other ranks have failed."""
-    logged_as_saved: bool = False
-    """The event "saved" is logged once for an attempt: by ``RunningSave.committed``, or else when the write ends."""
-    is_taken_over: bool = False
-    """It is written within the next step, where it can fail although this group's storage works."""
-    is_offered: bool = False
-    """This group's digests for it have been taken, if there is anybody to compare with."""
-    comparison: Comparison | None = None
-    reported: threading.Event = field(default_factory=threading.Event)
-    """Set when the first result has been reported, possibly by the thread of a background write. Never cleared."""
-
-    def make_last(self) -> None:
-        """Treat it as a last save, because the script has ended without a further step."""
-        self.request = replace(self.request, last=True, strict=False, periodic=False, misuse="")
-
-
-@dataclass(slots=True)
-class _Repeatable:
-    """A save with its function, so that this group can still write it after the call has returned."""
-
-    call: _Call
-    write: Callable[[RunningSave], object]
-    weights_changed: Callable[[], bool]
-    """Compares the weights with those at the time of the request."""
-
-
-@dataclass(slots=True)
-class _Pending(_Repeatable):
-    """A save that this group has left to the writer."""
-
-    restore_point: RestorePoint | None
-    """None if the state could not be read."""
 
 
 def _is_survivable(request: Request, error: BaseException) -> bool:
@@ -195,6 +74,11 @@ def _is_survivable(request: Request, error: BaseException) -> bool:
     # Rejected settings and a lost rank concern more than this save.
     ends_group = isinstance(error, ManagerError | ConfigError | SettingsError) or is_collective_error(error)
     return request.automatic and isinstance(error, Exception) and not ends_group
+
+
+def _is_owed(request: Request) -> bool:
+    """Return whether another group makes up for this save. An autosave has a timer, and a strict one raises."""
+    return request.name != AUTOSAVE and not request.strict
 
 
 class Checkpoints:
@@ -222,19 +106,28 @@ class Checkpoints:
         self._gate = gate
         self.lost_last_save: OSError | None = None
         """The error that was raised because no group could write a last save."""
-        self._repeatable: list[_Repeatable] = []
+        self._repeatable: list[Repeatable] = []
         """The calls of ``save`` since the last commit. They are the final ones if the script ends now."""
-        self._skipped: list[_Repeatable] = []
+        self._skipped: list[Repeatable] = []
         """Those calls that this group has skipped. It writes them after all if the script ends now."""
         self.stands_by = False
         """The last commit has elected another writer, and this group could replace it. Equal on all ranks."""
-        self._pending: list[_Pending] = []
+        self._pending: list[Pending] = []
         """The saves that it has left to that writer. ``step_finished`` takes over those that are missing, and drops all."""
-        self._calls: dict[tuple[str, int], _Call] = {}
+        self._calls: dict[tuple[str, int], Call] = {}
         """The newest call for each name and step since the last commit."""
-        self._in_background: list[_Call] = []
+        self._in_background: list[Call] = []
         """This group's writes that have continued after their block. ``await_background`` marks them as ended."""
         self._backlog = Backlog(settings.busy_timeout_ms / 4000)
+        self._unfinished: Call | None = None
+        """The newest save, while the previous writer is still at it outside the quorum. Only rank 0 of the new one knows."""
+        self._folder: tuple[Storage, str] | None = None
+        """That of the last request that has named one."""
+        self._is_final = False
+        """No step follows the running call."""
+        self._storage_waits = 0
+        """How many of the running calls wait for this rank's storage."""
+        self.watch = StorageWatch(settings, events, lambda: group.timeout_s, self._stakes)
         self._running: Request | None = None
         """The save whose block is running."""
         self.any_written = False
@@ -262,10 +155,10 @@ class Checkpoints:
         call = self._begin(request)
         holds_head = self._role.head is not None and self._role.holds_state
         if holds_head and not (request.last or request.every_group):
-            self._repeatable.append(_Repeatable(call, write, self._writer.weights.watch()))
+            self._repeatable.append(Repeatable(call, write, self._writer.weights.watch()))
         save = self._run(call, write)
         if save.skipped:
-            self._skipped.append(_Repeatable(call, write, self._writer.weights.watch()))
+            self._skipped.append(Repeatable(call, write, self._writer.weights.watch()))
         return save.written
 
     def run(self, request: Request, write: Callable[[RunningSave], object]) -> RunningSave:
@@ -278,18 +171,21 @@ class Checkpoints:
 
     # --- a save, in the order in which it runs --------------------------------------------------------------
 
-    def _begin(self, request: Request) -> _Call:
+    def _begin(self, request: Request) -> Call:
         """Record a request, in every group, and give it its key."""
         self._files.save_requested(request.name, (self._role.head or Head()).step)
         self._in_background = [
             call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
         ]
+        self._folder = request.folder or self._folder
+        if request.name != AUTOSAVE:
+            self._unfinished = None
         key = self._barriers.key_of(request.name)
-        call = _Call(request, self._role.head or Head(), key, self._role.is_leaving)
+        call = Call(request, self._role.head or Head(), key, self._role.is_leaving)
         self._calls[request.name, self._step(call)] = call
         return call
 
-    def _run(self, call: _Call, write: Callable[[RunningSave], object]) -> RunningSave:
+    def _run(self, call: Call, write: Callable[[RunningSave], object]) -> RunningSave:
         """Call ``write`` if this group writes. A group that stands by keeps it for a takeover."""
         request = call.request
         is_left_to_writer = self.stands_by and not (self._writer.is_writer_group or request.every_group)
@@ -300,7 +196,7 @@ class Checkpoints:
                 write(save)
         return save
 
-    def _keep_for_takeover(self, call: _Call, write: Callable[[RunningSave], object]) -> None:
+    def _keep_for_takeover(self, call: Call, write: Callable[[RunningSave], object]) -> None:
         """Remember the save and the current state until the next step has finished."""
         restore_point = None
         try:
@@ -308,10 +204,15 @@ class Checkpoints:
         except Exception as error:
             if not (isinstance(error, StateError) or _is_survivable(call.request, error)):
                 raise
-        self._pending.append(_Pending(call, write, self._writer.weights.watch(), restore_point))
+        self._pending.append(Pending(call, write, self._writer.weights.watch(), restore_point))
 
     @contextlib.contextmanager
-    def _saving(self, call: _Call) -> Generator[RunningSave]:
+    def _saving(self, call: Call) -> Generator[RunningSave]:
+        with self._watching(is_final=call.request.last), self._taking_part(call) as save:
+            yield save
+
+    @contextlib.contextmanager
+    def _taking_part(self, call: Call) -> Generator[RunningSave]:
         """Decide whether this group writes, and run the block accordingly."""
         request = call.request
         role = self._role
@@ -346,13 +247,13 @@ class Checkpoints:
         if takes_turns:
             self._conclude_final_save(call, is_last=request.last)
 
-    def _compare(self, call: _Call) -> None:
+    def _compare(self, call: Call) -> None:
         """Report this group's digests for the save, once. Only the writer knows of a save within another one."""
         if not call.is_offered and self._running is None:
             call.is_offered = True
             call.comparison = self._gate.offer(call.key, call.request.local, call.request.misuse)
 
-    def _objection(self, call: _Call) -> str:
+    def _objection(self, call: Call) -> str:
         """Return why this group's state must not be written, or an empty string (rule E10)."""
         if call.is_taken_over:
             return ""  # The vote of the running step has compared it.
@@ -363,7 +264,7 @@ class Checkpoints:
             call.comparison, no_step_follows=call.request.last or self._role.is_leaving
         )
 
-    def _report_if_outvoted(self, call: _Call) -> None:
+    def _report_if_outvoted(self, call: Call) -> None:
         if call.comparison is not None:
             self._gate.report_if_outvoted(call.comparison)
 
@@ -371,11 +272,11 @@ class Checkpoints:
         return RunningSave(is_writer_group=False, rank=0, progress=self._writer.progress)
 
     @contextlib.contextmanager
-    def _writing(self, call: _Call, restore_point: RestorePoint | None = None) -> Generator[RunningSave]:
+    def _writing(self, call: Call, restore_point: RestorePoint | None = None) -> Generator[RunningSave]:
         """Run the block as this group's attempt to write. A failure of the storage is reported, and not raised."""
         request = call.request
         save = self._begin_attempt(call, restore_point)
-        with self._writer.busy("saving"):
+        with self._writer.busy("saving"), self._needing_storage():
             if request.misuse and not request.local:
                 self._group.check_all_ranks(request.misuse)
             if objection := self._objection(call):
@@ -419,7 +320,7 @@ class Checkpoints:
         finally:
             self.undone_optimizers += grown
 
-    def _begin_attempt(self, call: _Call, restore_point: RestorePoint | None) -> RunningSave:
+    def _begin_attempt(self, call: Call, restore_point: RestorePoint | None) -> RunningSave:
         """Forget the result of any earlier attempt, announce this one, and return what the front end's code gets."""
         save = RunningSave(
             is_writer_group=True,
@@ -438,18 +339,23 @@ class Checkpoints:
 
     def _wait_for_storage(self, request: Request) -> bool:
         """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
-        is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
-        answers = self._group.exchange([is_free, self._status.is_leaving])
+        # The wait is bounded, and the stock job has it too. So the other groups wait, and this one keeps its place.
+        with self._writer.phase("waiting for the storage"):
+            is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
+            answers = self._group.exchange([is_free, self._status.is_leaving])
         return all(free for free, _ in answers) or any(leaving for _, leaving in answers)
 
-    def _skip(self, call: _Call) -> RunningSave:
+    def _skip(self, call: Call) -> RunningSave:
         logger.warning("step %d: %s", self._step(call), _SKIPPED)
         self._emit("not_saved", call, text=_SKIPPED)
+        # Behind a write that may only be slow, the next save is due soon enough.
+        is_behind_write = any(not earlier.reported.is_set() for earlier in self._in_background)
+        self._role.save_failed(call.head.step, is_owed=not is_behind_write)
         save = self._save_without_writing()
         save.skipped = True
         return save
 
-    def _decline(self, call: _Call, objection: str) -> RunningSave:
+    def _decline(self, call: Call, objection: str) -> RunningSave:
         """Fail this group's attempt, so that another group takes the save over like any that is missing."""
         save = self._save_without_writing()
         call.error = SaveDeclined(objection)
@@ -465,7 +371,7 @@ class Checkpoints:
             save.background.result(self._settings.busy_timeout_ms / 1000)
             save.background = None
 
-    def _cause_in_group(self, call: _Call) -> str:
+    def _cause_in_group(self, call: Call) -> str:
         """Return why the block has failed on any rank, or an empty string."""
         own = "" if call.error is None else cause_of(call.error)
         if call.request.local:
@@ -478,12 +384,12 @@ class Checkpoints:
             ) from call.error
         return next((reply["cause"] for reply in replies if reply["cause"]), "")
 
-    def _report_background_write(self, call: _Call, future: Future[Any], save: RunningSave) -> None:
+    def _report_background_write(self, call: Call, future: Future[Any], save: RunningSave) -> None:
         """Report a background write, on its own thread."""
         call.error = OSError("the write was cancelled") if future.cancelled() else future.exception()
         self._report(call, "" if call.error is None else cause_of(call.error), save)
 
-    def _report(self, call: _Call, cause: str, save: RunningSave | None) -> None:
+    def _report(self, call: Call, cause: str, save: RunningSave | None) -> None:
         """Report the result of an attempt. ``save`` is None if the write has been given up, but may still be running."""
         if cause or save is None:
             self._report_failure(call, cause, has_ended=save is not None)
@@ -492,9 +398,10 @@ class Checkpoints:
             self._log_as_saved(call, save)
             if save.resumable and call.head.step:
                 self._writer.disk_saved(call.head)
+                self._role.save_succeeded()
         call.reported.set()
 
-    def _report_failure(self, call: _Call, cause: str, has_ended: bool) -> None:
+    def _report_failure(self, call: Call, cause: str, has_ended: bool) -> None:
         """Log a failed attempt, offer the writer's role to the others, and remove the files of a write that ``has_ended``."""
         call.failure = f"a checkpoint could not be written ({cause})"
         text = call.failure
@@ -506,7 +413,8 @@ class Checkpoints:
 
         other_writer_may_succeed = not (call.is_taken_over or is_declined)
         if other_writer_may_succeed:
-            self._role.save_failed(call.head.step)
+            is_fault_of_storage = call.error is None or is_storage_error(call.error)
+            self._role.save_failed(call.head.step, is_owed=is_fault_of_storage and _is_owed(call.request))
             training_continues = not (call.request.last or self._role.is_leaving)
             if self._role.all_others_have_failed and training_continues:
                 self._warn(call, _FAILED_EVERYWHERE)
@@ -515,7 +423,7 @@ class Checkpoints:
             with contextlib.suppress(OSError):
                 call.request.discard()
 
-    def _log_as_saved(self, call: _Call, save: RunningSave) -> None:
+    def _log_as_saved(self, call: Call, save: RunningSave) -> None:
         if not call.logged_as_saved:
             call.logged_as_saved = True
             path = save.paths[-1] if save.paths else without_password(save.url)
@@ -524,7 +432,7 @@ class Checkpoints:
 
     # --- final saves, which the groups try in turn ----------------------------------------------------------
 
-    def _await_verdict(self, call: _Call) -> BarrierAction:
+    def _await_verdict(self, call: Call) -> BarrierAction:
         """Wait for the barrier service's verdict on a last save."""
 
         def ask() -> BarrierAction:
@@ -535,7 +443,7 @@ class Checkpoints:
                 return ask()
             return BarrierAction(self._group.from_leader(ask))
 
-    def _conclude_final_save(self, call: _Call, is_last: bool) -> None:
+    def _conclude_final_save(self, call: Call, is_last: bool) -> None:
         """Wait for the verdict after this group's turn. If all groups have failed, raise for a last save, or else warn."""
         error = self._error_after(call, self._await_verdict(call))
         if error is None:
@@ -546,7 +454,7 @@ class Checkpoints:
             raise error
         self._warn(call, "no group could write a checkpoint before leaving")
 
-    def _error_after(self, call: _Call, verdict: BarrierAction) -> OSError | None:
+    def _error_after(self, call: Call, verdict: BarrierAction) -> OSError | None:
         """Return the error to raise, if the save has failed in every group and this one was the last to try."""
         if verdict is not BarrierAction.FAILED or not self._role.is_writer_group:
             return None
@@ -574,10 +482,29 @@ class Checkpoints:
         is_new_writer = self.stands_by and role.is_writer_group and not role.was_outbid
         self.stands_by = role.holds_state and not role.is_writer_group and not self._status.windowed
         self._gate.step_finished()
+        self.watch.stop()
         if is_new_writer:
             self._take_over_missing(pending)
+        if self._settings.group_rank == 0:
+            self._follow_up()
 
-    def _take_over_missing(self, pending: list[_Pending]) -> None:
+    def _follow_up(self) -> None:
+        """Give up the role if a write is overdue, and ask for a new save in place of one that has not happened."""
+        role = self._role
+        if role.must_ask_for_save:
+            self._files.ask_for_save()
+        if self._in_background and self._backlog.has_become_overdue(self._group.timeout_s):
+            overdue = self._in_background[-1]
+            self._warn(overdue, _OVERDUE)
+            role.save_failed(self._status.head.step, is_owed=_is_owed(overdue.request))
+        if (call := self._unfinished) is not None:
+            fate = self._barriers.fate_of(call.head, call.key, wait=False)
+            if fate is BarrierAction.WRITE:
+                self._files.ask_for_save()
+            if fate is not BarrierAction.WAIT:
+                self._unfinished = None
+
+    def _take_over_missing(self, pending: list[Pending]) -> None:
         """Ask the barrier service which of the ``pending`` saves nobody has written, and write those."""
         with self._writer.busy("saving") if pending else contextlib.nullcontext():
             missing = self._group.from_leader(
@@ -587,10 +514,15 @@ class Checkpoints:
                 if save.call.key in missing:
                     self._take_over(save)
 
-    def _is_missing(self, call: _Call) -> bool:
-        return self._barriers.is_missing(call.head, call.key, wait=call.request.decides_output)
+    def _is_missing(self, call: Call) -> bool:
+        fate = self._barriers.fate_of(call.head, call.key, wait=call.request.decides_output)
+        if (
+            fate is BarrierAction.WAIT and not call.request.periodic
+        ):  # Nobody reports the end of a background write.
+            self._unfinished = call
+        return fate is BarrierAction.WRITE
 
-    def _take_over(self, pending: _Pending) -> None:
+    def _take_over(self, pending: Pending) -> None:
         """Write a save of the step before. This group may be the last that holds the state, so no failure may end it."""
         call = pending.call
         call.request = replace(call.request, strict=False, periodic=False, misuse="")
@@ -630,18 +562,19 @@ class Checkpoints:
         self.stands_by = False
         self._pending = []
         skipped = self._take_skipped()
-        self.await_background()
-        if self._role.holds_state:
-            for earlier in skipped:
-                earlier.call.make_last()
-                self._repeat(earlier)
-        repeatable = self._repeatable
-        self._repeatable = []
-        if not hold or not self._role.holds_state:
-            return None
-        return self._settle_as_last(repeatable)
+        with self._watching(is_final=True):
+            self.await_background()
+            if self._role.holds_state:
+                for earlier in skipped:
+                    earlier.call.make_last()
+                    self._repeat(earlier)
+            repeatable = self._repeatable
+            self._repeatable = []
+            if not hold or not self._role.holds_state:
+                return None
+            return self._settle_as_last(repeatable)
 
-    def _take_skipped(self) -> list[_Repeatable]:
+    def _take_skipped(self) -> list[Repeatable]:
         """Empty ``_skipped``, and return those of its saves that can still be written."""
         skipped = self._skipped
         self._skipped = []
@@ -655,16 +588,18 @@ class Checkpoints:
         """Wait for the writes that continue in the background, for at most ``busy_timeout`` each."""
         running = self._in_background
         self._in_background = []
+        if self._role.is_leaving:
+            self._start_watch()
         for call in running:
             if not call.reported.is_set():
-                with self._writer.busy("saving"):
+                with self._writer.busy("saving"), self._needing_storage():
                     if not call.reported.wait(self._settings.busy_timeout_ms / 1000):
                         self._report(call, "the write did not end within busy_timeout_ms", None)
             # The keys start over when the group leaves, so an earlier key may then mean another save.
             if call.is_among_leavers == self._role.is_leaving:
                 self._mark(call, "failed" if call.failure else "written")
 
-    def _settle_as_last(self, saves: list[_Repeatable]) -> OSError | None:
+    def _settle_as_last(self, saves: list[Repeatable]) -> OSError | None:
         """Wait until some group has written each save of the last commit (rule E2). Return the first error to raise."""
         error = None
         for earlier in saves:
@@ -684,7 +619,7 @@ class Checkpoints:
             error = error or self._error_after(call, verdict)
         return error
 
-    def _repeat(self, earlier: _Repeatable) -> None:
+    def _repeat(self, earlier: Repeatable) -> None:
         """Write a save whose call has already returned. It fails if the weights have changed since."""
         with self._writing(earlier.call) as save:
             if earlier.weights_changed():
@@ -712,21 +647,58 @@ class Checkpoints:
 
         return self._group.from_leader(decide)
 
+    # --- storage that hangs (rule E12) ----------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _watching(self, is_final: bool) -> Generator[None]:
+        """Watch the storage in the block. During training the watch lasts until the next commit."""
+        was_final = self._is_final
+        self._is_final |= is_final
+        self._start_watch()
+        try:
+            yield
+        finally:
+            self._is_final = was_final
+            is_over = self._status.has_left or (is_final and not self._role.is_leaving)
+            if is_over and not was_final:
+                self.watch.stop()
+
+    def _start_watch(self) -> None:
+        role = self._role
+        if self._folder is not None and role.head is not None and role.holds_state and len(role.members) > 1:
+            self.watch.start(self._folder, role.head, is_final=self._is_final or role.is_leaving)
+
+    @contextlib.contextmanager
+    def _needing_storage(self) -> Generator[None]:
+        self._storage_waits += 1
+        try:
+            yield
+        finally:
+            self._storage_waits -= 1
+
+    def _stakes(self) -> Stakes:
+        role = self._role
+        has_failed = any(call.failure for call in list(self._calls.values()))
+        return Stakes(
+            holds_up=self._storage_waits > 0 or role.is_leaving or (self._is_final and role.is_writer_group),
+            can_take_over=self._settings.group_rank == 0 and role.holds_state and not has_failed,
+        )
+
     # --- marks and events -----------------------------------------------------------------------------------
 
-    def _mark(self, call: _Call, state: str) -> None:
+    def _mark(self, call: Call, state: str) -> None:
         """Tell the barrier service the state of a save, unless a later commit has followed or every group writes it."""
         if call.head == self._role.head and not call.request.every_group:
             self._barriers.mark(call.key, state)
 
-    def _step(self, call: _Call) -> int:
+    def _step(self, call: Call) -> int:
         return call.head.step if call.request.step is None else call.request.step
 
-    def _warn(self, call: _Call, text: str) -> None:
+    def _warn(self, call: Call, text: str) -> None:
         logger.error("step %d: %s", self._step(call), text)
         self._events.warn(text)
 
-    def _emit(self, kind: str, call: _Call, **fields: Any) -> None:
+    def _emit(self, kind: str, call: Call, **fields: Any) -> None:
         if self._settings.group_rank == 0:
             request = call.request
             name = request.name[-_MAX_NAME:]

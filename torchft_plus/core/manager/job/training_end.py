@@ -107,6 +107,7 @@ class TrainingEnd:
     def left(self) -> None:
         """Record that the group has left the quorum. Call before the Manager closes its event log."""
         self._status.has_left = True
+        self._checkpoints.watch.stop()
         self._group.exchange.control_thread_runs = False
         if not self._status.finished:
             self._barriers.close(script_ended=False)

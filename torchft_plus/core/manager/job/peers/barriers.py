@@ -245,22 +245,22 @@ class Barriers:
             return BarrierAction.WRITE
         return BarrierAction.CONTINUE
 
-    def is_missing(self, head: Head, key: str, wait: bool) -> bool:
-        """Return whether a save of the earlier ``head`` is neither complete nor being written.
+    def fate_of(self, head: Head, key: str, wait: bool) -> BarrierAction | None:
+        """Return whether a save of the earlier ``head`` is complete (CONTINUE), being written (WAIT) or missing (WRITE).
 
-        With ``wait``, a group that is still writing it is waited for. False if the barrier service is silent.
+        With ``wait``, a group that is still writing it is waited for. None if the barrier service is silent.
         """
         if (link := self._link) is None:
-            return False
+            return None
         question = self._report_fields() | {"head": head, "writer": "", "waits_for": OVERDUE + key}
         end_s = time.monotonic() + (self._settings.busy_timeout_ms / 1000 if wait else 0)
         patience_s = self._patience_s(BARRIER) if wait else (deadlines.WRITERS_REPORT_S,)
         try:
             while (answer := link.ask(*patience_s, **question)) is not None:
                 if answer.verdict is not BarrierAction.WAIT or time.monotonic() >= end_s:
-                    return answer.verdict is BarrierAction.WRITE
+                    return answer.verdict
                 time.sleep(_LONGEST_POLL_S)
-            return False
+            return None
         finally:
             link.update(**self._report_fields())
 

@@ -12,6 +12,10 @@ from lighthouse.common.messages import Head
 from lighthouse.core.barrier_service import is_first_group
 from torchft_plus.pb import peer_pb2 as pb
 
+_RECENT_COMMITS = 64
+_MOST_RECENT_FAILURES = 8
+"""A missing save is tried by at most so many groups in a row. Each takes four commits, so all their failures are recent."""
+
 
 class WriterRole:
     """Elects the writer: the first member of the quorum that committed the last step.
@@ -22,6 +26,7 @@ class WriterRole:
     After a failed save, the groups *bid* for the role with their steps. A bid is the step of the group's last failed save,
     or 0, and the lowest wins. The writer's bid tells the others of its failure, and those that can beat it bid in the next
     step. So the role moves with the second commit, only to a group that holds the state, and goes round if all groups fail.
+    The group that has lost the role then asks for a new save, unless its successor has just failed too.
 
     ``elect`` gives all ranks of a group the same fields. Between two elections, the barrier service may move the role:
     ``Barriers`` then changes ``writer`` and ``term`` on rank 0, and ``ReplicaGroup.from_leader`` copies them to the others.
@@ -53,6 +58,9 @@ class WriterRole:
         """The barrier service has not answered this leaving group, so others may act as the writer too. Only rank 0 knows."""
         self.was_outbid = False
         """The writer before ``head`` has lost the role to a lower bid, so it was alive and has made its own saves."""
+        self.must_ask_for_save = False
+        """This group has just lost the role over a save that is still missing, and the new writer may well succeed."""
+        self._owes_save = False
         self._failed_step = 0
         """The step of this group's last failed save, or 0. It is the group's bid, and a later success does not reset it."""
         self._winning_bid = 0
@@ -88,15 +96,25 @@ class WriterRole:
         self._last_bids = {
             name: bid for name, bid in {**self._last_bids, **bids}.items() if name in self.members
         }
+        recent = [name for name, bid in self._last_bids.items() if bid and head.step - bid < _RECENT_COMMITS]
+        may_succeed = self.writer not in recent and len(recent) < _MOST_RECENT_FAILURES
+        has_lost_role = previous == self._own != self.writer
+        self.must_ask_for_save = self._owes_save and has_lost_role and may_succeed
+        self._owes_save &= self.writer == self._own
         self.head = Head(head.step, head.quorum_id)
         self.committed = committed
         self.term = 0
         # The barrier service knows one process for each name, so a successor leaves all writing to the others.
         self.holds_state = holds_state and not (quorum is not None and quorum.successor)
 
-    def save_failed(self, step: int) -> None:
-        """Record that this group could not write a save of ``step``. Any thread may call this."""
-        self._failed_step = step
+    def save_failed(self, step: int, is_owed: bool) -> None:
+        """Record that a save has not happened at ``step``, and whether it should be made up for. Any thread may call this."""
+        self._owes_save |= is_owed
+        self._failed_step = max(step, self._failed_step)
+
+    def save_succeeded(self) -> None:
+        """Record that this group has written a checkpoint that replaces the missing ones. Any thread may call this."""
+        self._owes_save = False
 
     @property
     def bid(self) -> int | None:

@@ -6,6 +6,7 @@ A write is waited for until it has taken twice its usual time, up to a quarter o
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -21,13 +22,16 @@ EARLIER_WRITE_S = 15.0
 skipped and reported until it ends.
 """
 _KEPT_DURATIONS = 5
+_OVERDUE_AFTER = 4
+"""A write is overdue after so many times the usual duration."""
 
 
 class Backlog:
     """What one rank has asked of the storage in the background. Each request is waited for only once.
 
     Args:
-        longest_wait_s: limits the extra patience with storage that is known to be slow.
+        longest_wait_s: limits the extra patience with storage that is known to be slow. It stands in for the usual
+            duration until a write has ended.
     """
 
     def __init__(self, longest_wait_s: float) -> None:
@@ -38,6 +42,8 @@ class Backlog:
         """The last one that did not end in time. It is not waited for again."""
         self._expected_by_s = 0.0
         """When the last write will have taken twice the usual time."""
+        self._running_since_s = math.inf
+        """When the last write began, until it ends or is found overdue."""
         self._durations_s = deque[float](maxlen=_KEPT_DURATIONS)
         """Those of the last successful writes, whose threads append to it."""
 
@@ -46,12 +52,25 @@ class Backlog:
         began_s = time.monotonic()
 
         def learn(ended: Future[Any]) -> None:
+            if self._running_since_s == began_s:
+                self._running_since_s = math.inf
             if not ended.cancelled() and ended.exception() is None:
                 self._durations_s.append(time.monotonic() - began_s)
 
         self._newest = write
+        self._running_since_s = began_s
         self._expected_by_s = began_s + 2 * median_low(self._durations_s.copy() or [0.0])
         write.add_done_callback(learn)
+
+    def has_become_overdue(self, least_s: float) -> bool:
+        """Return True once for a write that has taken much longer than usual, and at least ``least_s``. Does not wait."""
+        running_s = time.monotonic() - self._running_since_s
+        if running_s < least_s:
+            return False
+        if running_s < _OVERDUE_AFTER * median_low(self._durations_s.copy() or [self._longest_wait_s]):
+            return False
+        self._running_since_s = math.inf
+        return True
 
     def wait(self, probe: Callable[[], object] | None = None) -> bool:
         """Wait for the last write, and then for a call of ``probe``. Return whether both have ended."""

@@ -86,6 +86,10 @@ class SavedFiles:
         if paths and self._is_leader and name != AUTOSAVE:
             self._news = step, paths[-1]
 
+    def ask_for_save(self) -> None:
+        """Have all groups save after the step that follows the next one. Call on rank 0."""
+        self._news = _LOST
+
     def keep(self, paths: Sequence[str], step: int) -> None:
         """Add absolute paths to the checkpoint backup."""
 

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Callable, Generator
 from typing import Any, Protocol
 
-from torchft_plus.core.manager.job.checkpoints import Checkpoints, Request, RunningSave
+from torchft_plus.core.manager.job.checkpoints import Checkpoints
+from torchft_plus.core.manager.job.saves.calls import Request, RunningSave
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles
 from torchft_plus.core.manager.job.training_end import TrainingEnd
 

@@ -20,6 +20,8 @@ class SavingManager(Protocol):
 
     def busy(self, activity: str) -> AbstractContextManager[object]: ...
 
+    def phase(self, name: str) -> AbstractContextManager[object]: ...
+
     def disk_saved(self, head: Head) -> None: ...
 
     def progress(self) -> dict[str, Any]: ...
@@ -60,8 +62,15 @@ class Writer:
 
     def busy(self, activity: str) -> AbstractContextManager[object]:
         """Like ``Manager.busy``, at any time."""
-        is_training = self._status.started and not self._status.has_left
-        return self._manager.busy(activity) if is_training else contextlib.nullcontext()
+        return self._manager.busy(activity) if self._is_training else contextlib.nullcontext()
+
+    def phase(self, name: str) -> AbstractContextManager[object]:
+        """Like ``Manager.phase``, at any time."""
+        return self._manager.phase(name) if self._is_training else contextlib.nullcontext()
+
+    @property
+    def _is_training(self) -> bool:
+        return self._status.started and not self._status.has_left
 
     def disk_saved(self, head: Head) -> None:
         """Like ``Manager.disk_saved``, at any time."""
