@@ -409,6 +409,7 @@ class FaultTolerantMixin(HubUploads):
             self._job.leave(leaving)
             raise
         except Exception as error:
+            self._job.raised(error)
             SIZES.explain(error)
             raise
 

@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
@@ -20,7 +20,9 @@ from lighthouse.common.reservations import Reservation
 from torchft_plus.core.config.batch import BatchMode, LoaderOptions, resolve_batch
 from torchft_plus.core.config.options import variable_of
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
+from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import SettingsError
@@ -81,6 +83,33 @@ class TrainerHooks:
     get_decisions: Callable[[], object] = lambda: None
     """Returns the JSON values that follow from evaluations. They are kept equal in all groups, also in one that was away."""
     set_decisions: Callable[[Any], object] = lambda _: None
+    undo_step: Callable[[], object] = lambda: None
+    """Undoes what the running step has changed, other than buffers and gradients."""
+
+
+class _CheckpointAtRisk(StepObserver):
+    """Saves the framework's own checkpoint when ``LastCopy`` asks for it."""
+
+    def __init__(self, job: Job, hooks: TrainerHooks) -> None:
+        self._job = job
+        self._hooks = hooks
+
+    def has_place_to_save(self) -> bool:
+        """The next launch resumes from a named autosave, unless a checkpoint of the same step would be preferred."""
+        job = self._job
+        is_autosaved = job.autosave is not None and job.autosave.is_named
+        follows_checkpoint = job.interruption().get(INTERRUPTED, {}).get("follows_checkpoint")
+        return job.up_to_date and not job.finished and (not is_autosaved or bool(follows_checkpoint))
+
+    def save_at_risk(self, within_step: bool) -> None:
+        reshard_all()
+        with ExitStack() as stack:
+            if within_step:
+                self._hooks.undo_step()
+                for buffer, at_boundary in self._job.manager.state.kept_at_boundary():
+                    stack.callback(buffer.data.copy_, buffer.clone())
+                    buffer.data.copy_(at_boundary)
+            self._hooks.save_on_stop()
 
 
 class Job:
@@ -142,6 +171,9 @@ class Job:
         self.autosave = autosave_of(self.manager)
         if self.autosave is not None:
             self.autosave.save_within(self._own_decisions)
+        self._last_copy = self.services.parts.get(LastCopy)
+        if hooks is not None:
+            self.services.parts.add(_CheckpointAtRisk(self, hooks))
 
     # --- set-up ---
 
@@ -492,7 +524,14 @@ class Job:
             except GracefulExit as leaving:
                 self.leave(leaving)
                 raise
+            except Exception as error:
+                self._last_copy.raised(error, has_whole_update=True)  # The framework has asked for a batch.
+                raise
             yield drawn
+
+    def raised(self, error: BaseException) -> None:
+        """Call when ``error`` ends the framework's loop, while it can still save. That is possible only within a step."""
+        self._last_copy.raised(error, has_whole_update=False)
 
     def request_stop(self) -> None:
         """Ask all groups to stop after the next step. Ignored in a group that has just been catching up."""
@@ -554,18 +593,27 @@ class Job:
             return
         decisions = self._hooks.get_decisions()
         attributes = restore_point.progress.get("attributes", "")
-        try:
-            with evaluations_of(manager).interruptible(restore_point.has_changed_tensors):
-                yield
-        except GracefulExit as leaving:
+
+        @contextmanager
+        def as_before() -> Generator[None]:
             self._interrupted = on_interruption() | {"step": manager.current_step()}
             self._hooks.set_decisions(decisions)
             with (
                 restore_point.objects_restored(),
                 replaced(attributes_of(manager.state), capture=lambda **_: attributes),
             ):
+                yield
+
+        try:
+            with evaluations_of(manager).interruptible(restore_point.has_changed_tensors):
+                yield
+        except GracefulExit as leaving:
+            with as_before():
                 job_of(manager).parts.get(Exits).leave(leaving)
                 self.leave(leaving)
+            raise
+        except Exception as error:
+            self._last_copy.raised(error, not restore_point.has_changed_tensors(), as_before)
             raise
 
     def interruption(self) -> dict[str, Any]:

@@ -224,7 +224,7 @@ class FaultTolerant(Checkpointing):
                 refuse_unsafe_path(saver.dirpath or "")
         super().setup_environment()
         if self._job is None:
-            hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions)
+            hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions, self._undo_step)
             self._job = Job(self._given_manager, hooks)
             self._on_sigterm = signal.getsignal(signal.SIGTERM)
             share_versions(self._loggers("CSVLogger", "TensorBoardLogger"), self._job, self._continues)
@@ -385,13 +385,18 @@ class FaultTolerant(Checkpointing):
             self._loader.locate()
 
     def on_exception(self, exception: BaseException) -> None:
-        """Save before leaving, if the group has left within a step."""
+        """Save before leaving, if the group has left or failed within a step."""
         if isinstance(exception, GracefulExit) and self._job is not None:
-            if self._constant_steps is not None:
-                self._constant_steps.undo_unfinished_step()
+            self._undo_step()
             self._job.leave(exception)
+        elif self._job is not None:
+            self._job.raised(exception)
         SIZES.explain(exception)
         super().on_exception(exception)
+
+    def _undo_step(self) -> None:
+        if self._constant_steps is not None:
+            self._constant_steps.undo_unfinished_step()
 
     def _send_checkpointed_state(self) -> None:
         """Send a restarted group what a checkpoint would restore of the callbacks, the data module and the module."""

@@ -137,6 +137,8 @@ class Autosave(StepObserver):
         self._announced_epoch: int | None = None
         self._keeper: FolderKeeper | None = None
         """The group's claim, if another launch may use the folder. Rank 0 has it from the first step on."""
+        self._refuge: RankFolder | None = None
+        """What stands for the user's folder once that is lost. ``_folder`` is then within it."""
         self._epochs: set[int] = set()
         """Those of this run that this process has seen."""
         self._sharing = Sharing(job, folder)
@@ -470,7 +472,7 @@ class Autosave(StepObserver):
 
     def _note_epoch(self) -> None:
         """Mark a claimed folder as this run's. Raises SaveDeclined if it is another's, or another OSError."""
-        if self._keeper is None:
+        if self._keeper is None or self._refuge is not None:
             return
         self._require_claim()
         try:
@@ -500,6 +502,14 @@ class Autosave(StepObserver):
         if is_due and at_boundary and not plan.catching_up:
             self._save(within_step=False, background=True)
 
+    def has_place_to_save(self) -> bool:
+        return self._stage is _Stage.SAVES
+
+    def save_at_risk(self, within_step: bool) -> None:
+        self._save(within_step, background=False)
+        if within_step:  # The next batch is not the first after this state.
+            self.unsampled = None
+
     def save_last_state(self, within_step: bool) -> None:
         if self._stage is not _Stage.SAVES:
             return
@@ -519,6 +529,7 @@ class Autosave(StepObserver):
                 return
             self._follow(self._job.status.head.quorum_id)
             self._writer.await_upload()
+            self._move_aside_if_ousted(looks=not background)
             for view in self._views:
                 views.enter_context(view())
             reshard_all()
@@ -541,6 +552,19 @@ class Autosave(StepObserver):
                 save.background.add_done_callback(lambda _: self._learn_interval(delay_s, began_s))
         if save.written:
             self.sample_next_batch()
+        if save.written and self._refuge is not None:
+            step = job.status.head.step
+            job.events.warn(
+                f"step {step} is saved in {self._refuge.name}: to continue from it, pass that to --autosave"
+            )
+
+    def _move_aside_if_ousted(self, looks: bool) -> None:
+        """If another launch has the folder, save into an autosave folder within it from now on. Call on all ranks."""
+        refuge = self._job.group.exchange("" if self._keeper is None else self._keeper.owner.refuge(looks))[0]
+        if refuge and self._refuge is None:
+            with self._record_lock:
+                self._refuge = self._folder.subfolder(refuge)
+                self._folder = self._refuge.subfolder(SUBFOLDER)
 
     def _learn_interval(self, delay_s: float, began_s: float) -> None:
         self._every_s = max(_LEAST_EVERY_S, _DELAYS_BETWEEN_SAVES * delay_s, 2 * (time.monotonic() - began_s))

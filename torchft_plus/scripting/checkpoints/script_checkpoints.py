@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from lighthouse.common.messages import Head
@@ -102,6 +102,10 @@ class ScriptCheckpoints(StepObserver):
         self._claims = Claims(job.settings)
         self._searched: RankFolder | None = None
         """The folder in which the script looks for its newest checkpoint."""
+        self._is_read_only = False
+        """Whether the script has declared that it only reads that folder."""
+        self._has_left_to_peers = False
+        """Whether that folder has failed, so that the state comes from the other groups."""
         self._orders: dict[str, _Order] = {}
         """The last order for each of the first two folders, and for ``_searched``."""
         self._is_first = True
@@ -155,6 +159,9 @@ class ScriptCheckpoints(StepObserver):
             self._postponed.append(order)
 
     def first_start(self) -> None:
+        """Claim the folder that training resumes from. A job that takes no step, as an evaluation, never gets here."""
+        if self._searched is not None and not self._is_read_only:
+            self._claims.before_training(self._searched, waits=not self._has_left_to_peers)
         # The script has shown its intent, even if that save is never due.
         for order in self._without_step.values():
             if self._resumes_from(order.folder):
@@ -191,12 +198,17 @@ class ScriptCheckpoints(StepObserver):
             self._job.saves.files.must_save_again = False
             self.save_last_state(within_step=False)
 
+    def _place_for_last_state(self) -> RankFolder | None:
+        """Return the folder that the script resumes from, or else the only one that it saves in."""
+        only_order = next(iter(self._orders.values())) if len(self._orders) == 1 else None
+        return self._searched or (None if only_order is None else only_order.folder)
+
+    def has_place_to_save(self) -> bool:
+        return self._place_for_last_state() is not None
+
     def save_last_state(self, within_step: bool) -> None:
-        """Save beside the checkpoints that the script resumes from, or else beside its only ones."""
-        folder = self._searched or (
-            next(iter(self._orders.values())).folder if len(self._orders) == 1 else None
-        )
-        if folder is None:
+        """Save beside the script's checkpoints."""
+        if (folder := self._place_for_last_state()) is None:
             return
         every_group = folder.root in self._orders and self._orders[folder.root].every_group
         was_home = self._resumed is None or Heir.SCRIPT in map(unrequested_saves.heir_of, self._unrequested)
@@ -205,6 +217,11 @@ class ScriptCheckpoints(StepObserver):
 
         def write(save: RunningSave) -> None:
             self._writer.await_upload()
+            beside = _Order(
+                folder, None, every_group, strict=False, background=False, within_step=within_step
+            )
+            if self._write_beside(beside, save):
+                return
             for check in (self._decline_if_overtaken, self._prepare):
                 folder_save.on_all_ranks(
                     self._job.group.exchange, partial(check, folder, self._head_of(save))
@@ -256,7 +273,7 @@ class ScriptCheckpoints(StepObserver):
         self._claims.before_save(order.folder, order.keep is not None, self._resumes_from(order.folder))
         self._job.saves.save(
             order.folder.name,
-            lambda save: self._write(order, save),
+            lambda save: self._write_beside(order, save) or self._write(order, save),
             last=last,
             every_group=order.every_group,
             strict=order.strict,
@@ -275,6 +292,17 @@ class ScriptCheckpoints(StepObserver):
     def _list_as_own(self, folder: RankFolder) -> None:
         head = self._job.status.head
         self._named_start.saving(folder.storage.describe(folder.path(head)), head)
+
+    def _write_beside(self, order: _Order, save: RunningSave) -> bool:
+        """If another launch has the folder of ``order``, write into a subfolder instead, and return True."""
+        refuge = self._job.group.exchange(self._claims.refuge(order.folder, looks=not order.background))[0]
+        if refuge:
+            place = order.folder.subfolder(refuge)
+            self._write(replace(order, folder=place, keep=None, background=False), save)
+            self._job.events.warn(
+                f"step {self._head_of(save).step} is saved in {place.name}: to continue from it, pass that to load_checkpoint"
+            )
+        return bool(refuge)
 
     def _write(self, order: _Order, save: RunningSave) -> None:
         order.failure = None
@@ -374,11 +402,12 @@ class ScriptCheckpoints(StepObserver):
         folder: str | os.PathLike[str],
         register: Callable[[], object],
         restore: Callable[[Head], object],
+        read_only: bool = False,
     ) -> bool:
         """Load a checkpoint, and return whether the job resumes. See ``Manager.load_checkpoint``.
 
         Args:
-            folder: the script's argument.
+            folder, read_only: the script's arguments.
             register: completes the registered state before the load.
             restore: called with the head of the checkpoint after the load.
         """
@@ -386,6 +415,7 @@ class ScriptCheckpoints(StepObserver):
         place = RankFolder(folder, job.settings.group_rank)
         if job.writer.is_writer_group:
             job.peers.report_presence()  # The barrier service can then tell a pause from a death, even before the first save.
+        self._is_read_only = read_only
         search = Search(job, place, register)
 
         def probe() -> bool:
@@ -404,6 +434,7 @@ class ScriptCheckpoints(StepObserver):
         )
         if isinstance(choice, FromPeers):
             self._is_first = False
+            self._has_left_to_peers = True
             self._searched = None if search.is_named else place
             job.resuming.run_checkpoints.forget_named()
             if search.is_named:
@@ -415,8 +446,6 @@ class ScriptCheckpoints(StepObserver):
         self._searched = None if search.is_named or choice.is_replacement else place
         if self._searched is not None:
             job.resuming.run_checkpoints.forget_named()
-            if job.writer.is_writer_group:
-                self._claims.warn_of_owner(place)
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)
         self._report_discarded(place, search.discarded)
         if found is None:

@@ -28,7 +28,6 @@ from torchft_plus.core.reduce.codec import Int8Codec
 from torchft_plus.migrations.pickles import SAFE_GLOBALS
 from torchft_plus.pb import peer_pb2 as pb
 from torchft_plus.scripting.autosave.autosave import make_autosave
-from torchft_plus.scripting.autosave.before_fault import SaveBeforeFault
 from torchft_plus.scripting.checkpoints.created_state import CreatedState
 from torchft_plus.scripting.checkpoints.script_checkpoints import ScriptCheckpoints
 from torchft_plus.scripting.torchft_api.alone import with_own_lighthouse
@@ -202,7 +201,6 @@ class Manager(NativeManager):
             SameData(self, ranks.averages_everything),
             LossCollectives(self, self.script_state.declared, ranks.holds_parts),
             OwnTimeout(job.settings, job.events),
-            SaveBeforeFault(job, autosave),
         )
         if world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
             # Such a script computes one batch in a step, so no group can take over a second one.
@@ -324,7 +322,7 @@ class Manager(NativeManager):
         self,
         folder: str | os.PathLike[str],
         *,
-        keep: int | None = 2,
+        keep: int | None = None,
         every_group: bool = False,
         strict: bool = False,
         background: bool = False,
@@ -342,7 +340,7 @@ class Manager(NativeManager):
 
         Args:
             folder: a path or an fsspec URL, where the checkpoints are kept as one safetensors file per rank.
-            keep: how many checkpoints to keep, or None for all. Older ones are removed once the new one is complete.
+            keep: how many checkpoints to keep. By default all are kept. Older ones are removed once the new one is complete.
                 Those that a run has discarded by going back are neither counted nor removed.
             every_group: let every group that holds the state write, for local disks.
             strict: raise if the write fails.
@@ -359,7 +357,7 @@ class Manager(NativeManager):
         if not job_of(self).status.is_unapplied:
             self._checkpoints.between_steps()
 
-    def load_checkpoint(self, folder: str | os.PathLike[str]) -> bool:
+    def load_checkpoint(self, folder: str | os.PathLike[str], *, read_only: bool = False) -> bool:
         """Resume from the newest intact checkpoint of ``save_checkpoint``, and return whether the job resumes.
 
         Call it on every rank at every start, once the model, optimizers, schedulers and loaders exist, and before the first step.
@@ -370,6 +368,8 @@ class Manager(NativeManager):
         Args:
             folder: a path or an fsspec URL. If it names one checkpoint's folder or file, that one is loaded and never removed.
                 Under the launcher, a restart of all groups loads the newest checkpoint that the run has saved since.
+            read_only: the job saves no checkpoints in ``folder``, as a branch of another run. Otherwise it claims the
+                folder before its first step, and the process exits with status 2 if another live launch has it.
 
         Raises:
             StateError: all checkpoints are damaged, or were saved with other state or another number of ranks per group.
@@ -386,6 +386,7 @@ class Manager(NativeManager):
             folder,
             self.script_state.register_found,
             lambda head: self.restore_commit(head, self.positions, self.reader_states),
+            read_only,
         )
 
     # --- state -----------------------------------------------------------------------------------------------------

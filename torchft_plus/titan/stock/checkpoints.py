@@ -178,10 +178,11 @@ class StockCheckpoints:
     def made_due(self) -> AbstractContextManager[None]:
         return replaced(self._checkpointer, interval=1, keep_latest_k=0)
 
-    def stop_writing_in_background(self) -> None:
-        if (mode := getattr(self._checkpointer, "async_mode", None)) is not None:
-            self.wait_for_staging()
-            self._checkpointer.async_mode = mode.__class__("disabled")
+    def in_foreground(self) -> AbstractContextManager[None]:
+        if (mode := getattr(self._checkpointer, "async_mode", None)) is None:
+            return contextlib.nullcontext()
+        self.wait_for_staging()
+        return replaced(self._checkpointer, async_mode=mode.__class__("disabled"))
 
     def set_entry(self, name: str, state: Stateful | None) -> None:
         if state is None:

@@ -34,7 +34,7 @@ from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuar
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
-from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_unknown
+from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_unknown
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -367,6 +367,10 @@ class Disk(StepObserver):
         if is_taken_over and any(group.exchange(as_requested is None)):
             raise OSError("its writer is gone, and the other groups could not copy the trainer's state")
         self._checkpoints.stateless = self._effects.stateless()
+        keeper = self._keeper()
+        if refuge := group.exchange("" if keeper is None else keeper.owner.refuge())[0]:
+            self._write_beside(port, step, last_step, refuge, save)
+            return
         self._begin_on_all_ranks(step_write)
 
         if save.restore_point is not None and as_requested is not None:
@@ -389,6 +393,20 @@ class Disk(StepObserver):
             step_write.complete()
         else:
             save.background.add_done_callback(partial(_complete_if_written, step_write))
+
+    def _write_beside(
+        self, port: CheckpointPort, step: int, last_step: bool, refuge: str, save: RunningSave
+    ) -> None:
+        """Write into a subfolder, because another launch has the folder. The save on leaving follows a missing one."""
+        if save.restore_point is not None:
+            raise SaveDeclined(f"another launch is writing checkpoints to {without_password(port.folder)}")
+        with port.reading(refuge), port.in_foreground(), self._effects.undone(port, step):
+            save.resumable = self._checkpoints.save(step, last_step)
+        save.background = port.upload()  # Not every checkpoint manager can write in the foreground.
+        folder = without_password(os.path.join(port.folder, refuge))
+        self._context.warn(
+            f"step {step} is saved in {folder}: to continue from it, make that {self._table}.folder"
+        )
 
     def _begin_on_all_ranks(self, step_write: StepWrite) -> None:
         """Wait until rank 0 has made room for the checkpoint. If it cannot, raise OSError on all ranks."""
@@ -419,12 +437,15 @@ class Disk(StepObserver):
             events.emit("saved", step=step, last=True, name=SEED_CHECKPOINT, resumable=False)
         return True
 
-    def save_before_leaving(self, step: int) -> None:
-        """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it."""
+    def save_before_leaving(self, step: int, is_at_risk: bool = False) -> None:
+        """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it.
+
+        With ``is_at_risk``, no other group makes this call, so only the folder can tell whether it is complete.
+        """
         context = self._context
         port = context.port.checkpoints
         if port is None or port.load_only:
-            reason = "checkpoints are not enabled" if port is None else f"{self._table}.load_only is true"
+            reason = "checkpoints are turned off" if port is None else f"{self._table}.load_only is true"
             text = f"no checkpoint is written before leaving, because {reason}"
             logger.warning("step %d: %s", step, text)
             context.warn(text)
@@ -433,21 +454,22 @@ class Disk(StepObserver):
         with context.manager.busy("saving"):
             job.saves.checkpoints.await_background()  # A failed write is removed before it is repeated.
             self._await_upload(port)
-            # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
-            port.stop_writing_in_background()
-            is_missing = not port.is_due(step, False) or job.saves.checkpoints.must_repeat("", step)
+            is_missing = (
+                is_at_risk or not port.is_due(step, False) or job.saves.checkpoints.must_repeat("", step)
+            )
             keeper = self._keeper()
             try:
                 writes = is_missing and job.group.from_leader(lambda: self._may_write_as_leaver(keeper, step))
                 if writes:
-                    with port.made_due():
+                    # The checkpoint process may be dead, and a group that takes over would have to pin its memory first.
+                    with port.in_foreground(), port.made_due():
                         self.save(step, False, every_group=not job.writer.role.is_leaving)
                 self._await_upload(port)
             finally:
                 if keeper is not None:
                     keeper.end_turn()
             is_last_holder = job.writer.role.is_leaving and job.writer.role.holds_state
-            if is_last_holder and keeper is not None and not keeper.has(step):
+            if is_last_holder and keeper is not None and not (keeper.owner.is_ousted or keeper.has(step)):
                 text = f"this group leaves, and finds no complete checkpoint in {port.path_of(step)}"
                 logger.warning("step %d: %s", step, text)
                 context.warn(text)
@@ -459,7 +481,7 @@ class Disk(StepObserver):
         """
         role = job_of(self._context.manager).writer.role
         lighthouse_decides = role.is_leaving and not role.is_self_appointed
-        if keeper is None or lighthouse_decides:
+        if keeper is None or lighthouse_decides or keeper.owner.is_ousted:
             return True
         timeout_s = self._context.plugin.fault_tolerance.busy_timeout_ms / 1000
         name = f"{step}-{self._context.manager.last_commit().quorum_id}"

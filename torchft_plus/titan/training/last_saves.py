@@ -84,7 +84,7 @@ class LastSaves(StepObserver):
         step = context.manager.last_commit().step * context.plugin.fault_tolerance.steps_per_commit
         self._port.completed_steps = step
         self._add_checkpointer()
-        self._disk.save_before_leaving(step)
+        self._disk.save_before_leaving(step, is_at_risk)
 
     def _add_checkpointer(self) -> None:
         if self._folder and self._port.checkpoints is None:

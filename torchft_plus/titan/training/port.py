@@ -314,8 +314,8 @@ class CheckpointPort(Protocol):
         """Make a checkpoint due at every step within the block. Such checkpoints remove no older ones."""
         ...
 
-    def stop_writing_in_background(self) -> None:
-        """Write from this process from now on, if the checkpoint manager can. Call while there is no ``upload``."""
+    def in_foreground(self) -> AbstractContextManager[None]:
+        """Write from this process within the block, if the checkpoint manager can. Call while there is no ``upload``."""
         ...
 
     def set_entry(self, name: str, state: Stateful | None) -> None:

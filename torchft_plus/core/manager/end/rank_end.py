@@ -90,6 +90,8 @@ class RankEnd:
         mailbox = self._runtime.mailbox
         if mailbox.failure and self._loop.core.ended:
             _fail_at_exit(mailbox.failure, mailbox.failure_status, self._job.parts.get(Exits).ranks_at_exit)
+        elif reason := self._job.parts.get(LastCopy).lost_claim:
+            _fail_at_exit(reason, exit_status.REFUSED, None)
 
     def _prepare_verdict(self, has_finished: bool) -> None:
         role = self._job.writer.role

@@ -16,10 +16,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from lighthouse.common import exit_status
 from lighthouse.common.event_schema import Refusal
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.manager.job.folders import claim_port, holders
+from torchft_plus.core.manager.job.folders import claim_port, holders, lost_claims
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
 from torchft_plus.core.manager.job.saves.backlog import start_reading
@@ -129,6 +128,15 @@ class FolderOwner:
     def is_ousted(self) -> bool:
         """Whether another launch is known to have the folder."""
         return self._claimant.status is ClaimStatus.OUSTED
+
+    def refuge(self, looks: bool = True) -> str:
+        """Return the subfolder for this launch's saves if it ``is_ousted``, or else an empty string.
+
+        With ``looks``, it first reads the claims unless it ``is_certain``.
+        """
+        if looks and not self.is_certain:
+            self.check()
+        return lost_claims.subfolder_for(self._claimant.holder.token) if self.is_ousted else ""
 
     @property
     def refusal(self) -> Refusal:
@@ -265,11 +273,12 @@ class FolderOwner:
 def owner_for(
     storage: Storage, root: str, settings: Settings, report: Callable[[str, Refusal], object]
 ) -> FolderOwner:
-    """Return this group's claim. If it is lost, ``report`` logs the reason, and the process ends with status 2."""
+    """Return this group's claim. If it is lost, ``report`` logs the reason, and ``lost_claims`` ends the launch."""
 
     def end(reason: str) -> None:
         report(reason, owner.refusal)
-        exit_status.end_now(reason, exit_status.REFUSED)
+        place = without_password(storage.describe(f"{root}/{owner.refuge(looks=False)}"))
+        lost_claims.end(settings, reason, owner.refusal, place)
 
     owner = FolderOwner(
         storage, root, holders.holder_of(settings), end, partial(holders.lighthouse_instance, settings)

@@ -9,12 +9,16 @@ from __future__ import annotations
 import logging
 import math
 import os
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, nullcontext
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from lighthouse.common.event_schema import Refusal
+from lighthouse.common.wire import MAX_TEXT_CHARS
 from lighthouse.core.barrier_service import RAISED, WHO_HAS_RAISED, Answer, BarrierAction
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE
+from torchft_plus.core.manager.job.folders import lost_claims
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_collective_error, is_failure
@@ -24,8 +28,11 @@ from torchft_plus.core.manager.training.outcome import ManagerError, StepPlan
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.state.model.sources import ValuesSource
+from torchft_plus.pb import peer_pb2 as pb
 
 logger = logging.getLogger(__name__)
+
+type View = Callable[[], AbstractContextManager[object]]
 
 
 def may_end_all_holders(micro_batches: int, holders: int) -> bool:
@@ -53,6 +60,18 @@ class LastCopy(StepObserver):
         self._fault_step = int(os.environ.get(FAULT_STEP_VARIABLE) or 0)
         """The last commit before an earlier process of this group has crashed or hung, or 0."""
         self._has_raised = False
+        self.lost_claim = ""
+        """Why the process must exit with status 2 although it may finish its steps, or an empty string."""
+        lost_claims.stop_with(job.settings, self._stop)
+
+    def _stop(self, reason: str, cause: Refusal) -> bool:
+        """Halt the run at its next vote, so that it saves on leaving (rule M34). See ``lost_claims``."""
+        status = self._job.status
+        if not self._job.writer.role.committed or status.has_left:
+            return False
+        self.lost_claim = reason
+        self._runtime.loop.core.halt(pb.Halt(code=cause.value, reason=reason[:MAX_TEXT_CHARS]))
+        return True
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         """Save before the step of an earlier fault. That may strike before the step begins, so also save one step earlier."""
@@ -79,21 +98,24 @@ class LastCopy(StepObserver):
         if is_first_holder and job.group.from_leader(has_peer_raised):
             self._save("this group takes over the work in which another one has failed", within_step=True)
 
-    def raised(self, error: BaseException | None, has_whole_update: bool | None = None) -> None:
+    def raised(
+        self, error: BaseException | None, has_whole_update: bool | None = None, view: View = nullcontext
+    ) -> None:
         """Call when ``error`` ends this rank's training. Only the first such call acts, and none raises.
 
         Args:
             error: does not count if it is None, asks for an exit, or follows from the loss of a rank.
             has_whole_update: whether the loop has made all changes that follow the last commit, if the caller knows.
+            view: returns the block within which the state is saved. It is entered on all ranks or on none.
         """
         if error is None or not is_failure(error) or self._has_raised:
             return
         self._has_raised = True
         if isinstance(error, ManagerError) or is_collective_error(error):
             return
-        self.ends(f"it ends with {cause_of(error)}", has_whole_update)
+        self.ends(f"it ends with {cause_of(error)}", has_whole_update, view)
 
-    def ends(self, reason: str, has_whole_update: bool | None = None) -> None:
+    def ends(self, reason: str, has_whole_update: bool | None = None, view: View = nullcontext) -> None:
         """Like ``raised``, for a rank that ends itself for ``reason``."""
         job = self._job
         status = job.status
@@ -113,7 +135,8 @@ class LastCopy(StepObserver):
             ranks = job.group.separate_exchange("last copy")(own, self._runtime.timeouts.current.shutdown_ms)
             if own[0] and all(rank == own for rank in ranks):
                 within_step = status.is_in_step and not status.windowed
-                self._save(f"no other group holds the state, and {reason}", within_step)
+                with view():
+                    self._save(f"no other group holds the state, and {reason}", within_step)
         except Exception as error:  # noqa: BLE001 - the first error is the one that ends the process
             logger.error("step %d is not saved: %s", status.head.step, cause_of(error))
 
