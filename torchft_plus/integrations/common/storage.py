@@ -12,7 +12,6 @@ from typing import Any
 from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Reservation
 from torchft_plus.core.data.randomness.seeding import generator_states, generators_kept, restore_generators
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.staging import (
     UPDATE,
     Staging,
@@ -22,7 +21,9 @@ from torchft_plus.core.manager.job.folders.staging import (
 )
 from torchft_plus.core.manager.job.resuming.loading import damage_of
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, load_or_rely, resume
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
+from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.saves.storage_errors import (
     OtherRankFailed,
     cause_of,
@@ -140,6 +141,8 @@ class Storage:
                 logger.warning("older checkpoints than %s could not be removed: %s", staging.target, error)
 
         options["automatic"] = last is False and self._manager.started
+        if staging is not None:
+            options["folder"] = LocalStorage(), str(staging.target.parent)
         written = self.save(name, write, last, discard=staging and staging.discard, **options)
         may_sample = resumes_by_itself and not (self._manager.in_step or options.get("local"))
         if written and may_sample and (autosave := autosave_of(self._manager)):
