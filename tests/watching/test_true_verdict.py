@@ -8,6 +8,7 @@ from made_up import BEGAN, begin, event, history_of, step
 
 from lighthouse.history.report import report_of
 from lighthouse.history.summary import End
+from lighthouse.history.summary_text import summary_lines
 from torchft_plus.core.config.chaos import Chaos
 from torchft_plus.core.launch.display.start_watch import StartWatch
 from torchft_plus.core.launch.faults.chaos import ChaosSchedule, describe
@@ -393,3 +394,32 @@ def test_a_first_spawn_after_the_scripts_end_is_not_a_restart():
         event("launcher", 3, "spawn", replica_id="a", life=1),
     ]
     assert not summary_of(events, finish()).failures and "no_step_taken" in dict(codes_and_texts(events))
+
+
+def bad_row(*later):
+    """Step 4 is on disk. Both groups raise after step 9, while the first is restarting."""
+    saved = event("a", 4.5, "saved", step=4, commit=4)
+    errors = [
+        event("launcher", at_s, "exit", replica_id=name, status=1, first=True, last_line=message)
+        for name, at_s, message in [("a", 10, "TypeError: no text"), ("b", 11, "ValueError: again")]
+    ]
+    loss = event("lighthouse", 12, "announce", cause="total_loss", text="total loss: all groups must restart")
+    order = event("a", 12, "fatal", status=75, cause="total_loss", reason="it loads the checkpoint")
+    history = history_of(start(), steps(1, 4), [saved], steps(5, 9), errors, [loss, order], *later)
+    return history.summary(End(False, "no group is left"))
+
+
+def test_a_run_that_ends_within_a_total_loss_counts_from_its_checkpoint():
+    summary = bad_row()
+    assert (summary.steps, summary.saved_step, summary.rolled_back_step_count) == (9, 4, 5)
+    lines = summary_lines(summary)
+    assert lines[1] == "First error: a.0 died (exit status 1) after step 9: TypeError: no text"
+    assert summary.failure_count == 2 and any("steps 5 to 9 are lost" in line for line in lines)
+
+
+def test_a_total_loss_that_restarts_the_groups_is_counted_once():
+    summary = bad_row(
+        [event("lighthouse", 13, "announce", cause="total_loss", lost_steps=5, text="5 steps are lost")],
+        [event("lighthouse", 13, "formed", quorum_id=2, base_step=4)],
+    )
+    assert (summary.total_losses, summary.rolled_back_step_count) == (["5 steps are lost"], 5)

@@ -16,7 +16,7 @@ from lighthouse.common.io_queue import flush_all
 from lighthouse.common.log_file import LIMIT_VARIABLE
 from lighthouse.history.event import Event
 from lighthouse.history.progress import Activity, ReplicaProgress, RunProgress
-from torchft_plus.core.launch.events import event_follower
+from torchft_plus.core.launch.events import event_follower, foreign_logs
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.events.line_buffer import MOST_LINE_BYTES, LineBuffer
 
@@ -225,3 +225,36 @@ def test_events_that_cannot_be_written_reach_the_launcher_and_are_counted(tmp_pa
 def test_an_endless_line_is_dropped_and_its_neighbours_are_kept() -> None:
     blocks = [b"a", b"b\nc\nd", *[bytes(MOST_LINE_BYTES // 4)] * 9, b"d\ne\nf", b"", b"g\n", b"h"]
     assert list(filter(None, map(LineBuffer().add, blocks))) == [b"ab\nc\n", b"e\n", b"fg\n"]
+
+
+def test_a_folder_that_fails_is_named_once_for_all_its_logs(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    follower = EventFollower(tmp_path / "file/events")
+    for name in "abc":
+        follower.open_log(name, name).emit("commit")
+    (warning,) = (event for event in read_files(follower) if event.kind == "warning")
+    follower.close()
+    assert str(tmp_path / "file/events") in warning.text("text")
+
+
+def test_a_folder_that_hangs_is_named_and_holds_up_neither_events_nor_the_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    follower, disk, hangs = EventFollower(tmp_path), threading.Event(), threading.Event()
+    log = follower.open_log("launcher", "launcher")
+    (tmp_path / "foreign.0.jsonl").write_bytes(b'{"time": 1.0, "kind": "start"}\n')
+    assert [event.kind for event in read_files(follower)] == ["start"]
+    monkeypatch.setattr(event_follower, "SILENT_FOLDER_S", 0)
+    monkeypatch.setattr(foreign_logs, "_READ_S", 0.1)
+    monkeypatch.setattr(foreign_logs._Tail, "read", lambda _: [] * disk.wait(60))
+    monkeypatch.setattr("lighthouse.common.io_queue.HUNG_WRITE_S", 0)
+    follower.after_writes(lambda: hangs.set() or disk.wait(60))
+    assert hangs.wait(60)
+    log.emit("exit")
+    events = follower.read() + follower.read()
+    follower.close()
+    assert not (tmp_path / "launcher.jsonl").exists()
+    disk.set()
+    assert [event.kind for event in events] == ["exit", "warning"] and str(tmp_path) in events[1].text("text")
+    monkeypatch.undo()
+    assert flush_all(30)

@@ -99,6 +99,22 @@ def test_reports_outlive_a_lighthouse_that_is_down() -> None:
     ]
 
 
+def test_a_lighthouse_without_its_store_learns_of_the_earlier_exits(monkeypatch: pytest.MonkeyPatch) -> None:
+    module = "torchft_plus.core.launch.own_lighthouse.lighthouse_reporter"
+    calls: list[str] = []
+    monkeypatch.setattr(
+        f"{module}.report_exit", lambda _, job, process, **__: calls.append(process.replica_id)
+    )
+    monkeypatch.setattr(f"{module}.exchange_events", lambda *_, **__: calls.append("open the job"))
+    with closing(LighthouseReporter(lambda: "unused", "job")) as reporter:
+        reporter.report(Process("a", "1"))
+        reporter.report(Process("b", "1"))
+        eventually(lambda: len(calls) == 2)
+        reporter.repeat_exits()
+        eventually(lambda: len(calls) == 5)
+    assert calls == ["a", "b", "open the job", "b", "a"]
+
+
 def test_a_scale_order_arrives_once_although_a_reply_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     orders = ScaleOrders()
 

@@ -65,6 +65,8 @@ class EventFollower:
         self._own_lines: deque[tuple[str, bytes]] = deque()
         self._io_queue = IoQueue("event writer", _QUEUE_BYTES)
         self._files: dict[str, _File] = {}
+        self._with_gaps: set[Path] = set()
+        """The logs that cannot be written at present. It belongs to the thread that writes them."""
         self._foreign = ForeignLogs(folder)
         self._search_at_s = 0.0 if has_ranks else float("inf")
         self._is_silent = False
@@ -147,6 +149,7 @@ class EventFollower:
                 self._io_queue,
                 lambda line: self._own_lines.append((log, line.rstrip())),
                 partial(self._foreign.note_own_write, log),
+                self._with_gaps,
             )
         return self._files[log]
 
@@ -203,18 +206,23 @@ class _File(QueuedLog):
         io_queue: IoQueue,
         report: Callable[[bytes], None],
         note_size: Callable[[int], None],
+        with_gaps: set[Path],
     ) -> None:
         super().__init__(path, limit_bytes, io_queue)
         self._report = report
         self._note_size = note_size
+        self._with_gaps = with_gaps
 
     def _describe(self, gap: Gap) -> bytes:
         return event_line(self.path.stem, "dropped", lines=gap.lines, unseen=0)
 
     def _on_gap(self, gap: Gap) -> None:
-        self._report(_warning(self.path.stem, self.path.parent, gap.reason))
+        if not self._with_gaps:  # One warning stands for all logs in the folder.
+            self._report(_warning(self.path.stem, self.path.parent, gap.reason))
+        self._with_gaps.add(self.path)
 
     def _on_gap_closed(self, description: bytes) -> None:
+        self._with_gaps.discard(self.path)
         self._report(description)
 
     def _on_size(self, size_bytes: int) -> None:
