@@ -524,7 +524,9 @@ class Autosave(StepObserver):
     def _save(self, within_step: bool, background: bool) -> None:
         job = self._job
         began_s = time.monotonic()
-        with job.saves.saving(_NAME, periodic=background, automatic=True) as save, ExitStack() as views:
+        folder = self._folder.storage, self._folder.root
+        saving = job.saves.saving(_NAME, periodic=background, automatic=True, folder=folder)
+        with saving as save, ExitStack() as views:
             if not save.is_writer_group:
                 return
             self._follow(self._job.status.head.quorum_id)

@@ -17,13 +17,13 @@ from functools import partial
 
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.history_file import change_history
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, retried
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -232,7 +232,9 @@ class ScriptCheckpoints(StepObserver):
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
 
-        self._job.saves.run(folder.name, write, every_group=every_group, automatic=True)
+        self._job.saves.run(
+            folder.name, write, every_group=every_group, automatic=True, folder=(folder.storage, folder.root)
+        )
 
     def before_shutdown(self) -> None:
         """A run that has resumed from its last step commits nothing, but may still lack its copy in another folder."""
@@ -279,6 +281,7 @@ class ScriptCheckpoints(StepObserver):
             strict=order.strict,
             has_strict_option=order.has_strict_option,
             periodic=order.background and is_periodic,
+            folder=(order.folder.storage, order.folder.root),
             misuse=_MISUSE,
         )
         order.background = False  # It is repeated only when the script ends, where no thread may start.

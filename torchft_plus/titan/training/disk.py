@@ -25,15 +25,16 @@ from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.urls import without_password
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.owner import FolderInUse
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
+from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_unknown
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import Settings
@@ -335,6 +336,7 @@ class Disk(StepObserver):
             every_group=every_group,
             periodic=port.is_asynchronous() and not every_group,
             probe=port.list_folder,  # The step's place is looked at on the training thread.
+            folder=storage_at(port.folder),
             discard=step_write.discard,
         )
         writes_in_background = save.written and save.background is not None
