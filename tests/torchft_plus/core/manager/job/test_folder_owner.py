@@ -65,6 +65,7 @@ class Cached:
         self._storage = storage
         self._known = {}
         self.expire = self._known.clear
+        self.lists_after_writes = False
 
     def __getattr__(self, name):
         return getattr(self._storage, name)
@@ -77,6 +78,8 @@ class Cached:
 
     def write_record(self, path, data, sync=False):
         self._known.pop(path, None)
+        if self.lists_after_writes:
+            self._known.pop(os.path.dirname(path), None)
         self._storage.write_record(path, data, sync)
 
 
@@ -143,6 +146,15 @@ def test_an_owner_that_was_only_hidden_keeps_the_folder(folder, cache_shows, sec
         cached.expire()
         folder.sleep(0.5)
     assert newcomer.is_ousted and all(group.check() for group in owners)
+
+
+def test_a_paused_owner_does_not_trust_its_cache_when_it_wakes(folder):
+    cached = Cached(folder.storage)
+    cached.lists_after_writes = True
+    paused, _ = folder.launch(holder("first", since_s=1), cached)
+    folder.alive.clear()
+    second, _ = folder.launch(holder("second", since_s=2))
+    assert not paused.check() and paused.is_ousted and second.check()
 
 
 def test_an_owner_that_could_not_write_its_heartbeats_gives_way(folder):

@@ -203,6 +203,12 @@ class FolderOwner:
             if self.is_ousted:
                 return
             began_s = time.monotonic()
+            may_be_superseded = began_s - self._confirmed_at_s >= deadlines.SILENT_OWNER_S / 2
+            if claimant.status is ClaimStatus.OWNING and may_be_superseded and not self._is_released.is_set():
+                with contextlib.suppress(
+                    OSError
+                ):  # Only a write of its own makes a cache list the folder again.
+                    self._files.write(Claim(claimant.holder, claimant.generation, self._heartbeats))
             names, last_generation = self._files.listing()
             is_unopposed = last_generation <= claimant.generation and not claimant.rivals
             if claimant.status is ClaimStatus.OWNING and is_unopposed:
