@@ -198,6 +198,30 @@ def test_no_decision_takes_a_storage_error_for_a_missing_file(product):
     }
 
 
+def _lenient_lookups(nodes):
+    """Yield the lines that use a query of ``os.path``, ``os.walk`` or fsspec that hides storage errors."""
+    for node in nodes:
+        match node:
+            case ast.Attribute(
+                value=owner,
+                attr="exists" | "lexists" | "isfile" | "isdir" | "islink" | "walk",
+                ctx=ast.Load(),
+            ) if re.search(r"^os\b|files$|filesystem$", ast.unparse(owner)):
+                yield node.lineno
+
+
+def test_checkpoint_code_asks_only_through_the_storage_layer(product):
+    planted = "os.path.isfile(a)\nos.walk(a)\nself._files.exists(a)\nstrict_paths.exists(a)\nast.walk(a)"
+    assert sorted(_lenient_lookups(_nodes(planted))) == [1, 2, 3]
+    of_checkpoints = re.compile(
+        r"torchft_plus/(core/manager/job|integrations|scripting|titan/training)/|checkpoint|ownership"
+    )
+    names = {str(path.relative_to(ROOT)) for path in PRODUCT if any(_lenient_lookups(product[path]))}
+    assert set(filter(of_checkpoints.search, names)) == {
+        "torchft_plus/migrations/checkpoint_folders.py",  # It looks for a stray folder, only to name it.
+    }
+
+
 def test_every_cited_promise_rule_and_schedule_is_defined_in_the_protocol() -> None:
     protocol = (ROOT / "docs/protocol.md").read_text()
     rules = set(re.findall(r"^- \*\*([PMLRE]\d+)", protocol, re.MULTILINE))

@@ -94,6 +94,8 @@ class OfAccelerate(OfFramework):
 class OfLightning(OfFramework):
     def _trainer(self, callback):
         saver = ModelCheckpoint(self.folder, "{step}", every_n_train_steps=2, save_top_k=-1, save_last=True)
+        # Lightning lists the folder for a warning, and ends on an error before anything is loaded.
+        saver._ModelCheckpoint__warn_if_dir_not_empty = lambda folder: None
         return lightning.Trainer(
             accelerator="cpu",
             strategy=FaultTolerantStrategy(self._new_manager()),
@@ -126,6 +128,7 @@ class OfFabric(OfFramework):
     """``fabric.load`` always names a file. The run begins with that of step 1, which its own saves replace."""
 
     names_damage = False
+    unused_requests = ("list",)
 
     def _set_up(self):
         fabric = lightning.Fabric(accelerator="cpu", strategy=FaultTolerantStrategy(self._new_manager()))

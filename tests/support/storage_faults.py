@@ -3,7 +3,12 @@
 Every format plays every row. ``save_sweep.py`` has the faults during a save, and ``tests/contract`` those of whole jobs.
 """
 
+import builtins
+import errno
+import io
+import os
 import shutil
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +19,8 @@ import torch
 from torchft_plus import SettingsError, StateError
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.resuming import loading
+from torchft_plus.core.manager.job.saves import storage_errors
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.checkpoint_backup import VARIABLE, CheckpointBackup
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE
 
@@ -21,6 +28,7 @@ NEWEST = "the newest checkpoint"
 PREVIOUS = "the one before"
 PEERS = "the peers' state"
 REFUSAL = "an error"
+NOWHERE = "status 75"
 
 
 class Checkpoints:
@@ -28,6 +36,8 @@ class Checkpoints:
 
     names_damage = True
     """Whether the log names a damaged checkpoint that is skipped."""
+    unused_requests = ()
+    """The keys of ``REQUESTS`` that a load does without."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -78,6 +88,42 @@ def make_unreadable(file):
     file.mkdir()
 
 
+REQUESTS = {
+    "open": [(builtins, "open"), (io, "open")],
+    "stat": [(os, "stat")],
+    "list": [(os, "listdir"), (os, "scandir")],
+}
+
+
+def retry_quickly(monkeypatch, attempts):
+    monkeypatch.setattr(storage_errors, "_FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr(storage_errors, "_LAST_PAUSE_S", 0.001)
+    monkeypatch.setattr(deadlines, "STORAGE_ERRORS_S", 0.001 * attempts)
+
+
+def fail_requests(monkeypatch, folder, kind, fails):
+    """Answer the ``n``th request of this ``kind`` for a path in ``folder`` with EIO if ``fails(n)``. Return the failed paths."""
+    counts, failed = Counter(), []
+
+    def failing(stock):
+        def request(path=".", *args, **kwargs):
+            is_checkpoint = isinstance(path, str | Path) and Path(path).is_relative_to(folder)
+            if is_checkpoint and "owner" not in str(
+                Path(path).relative_to(folder)
+            ):  # Claims have their own tests.
+                counts[str(path)] += 1
+                if fails(counts[str(path)]):
+                    failed.append(path)
+                    raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+            return stock(path, *args, **kwargs)
+
+        return request
+
+    for owner, name in REQUESTS[kind]:
+        monkeypatch.setattr(owner, name, failing(getattr(owner, name)))
+    return failed
+
+
 @dataclass(frozen=True)
 class Fault:
     resumes_from: str
@@ -88,6 +134,8 @@ class Fault:
     has_peers: bool = False
     is_cleared: bool = False
     """The restarted script removes the folder."""
+    failing: tuple[str, Callable[[int], bool]] | None = None
+    """See ``fail_requests``."""
 
 
 FAULTS = {
@@ -99,6 +147,11 @@ FAULTS = {
     "all damaged": Fault(REFUSAL, truncate, hits_all=True),
     "all damaged, with peers": Fault(PEERS, truncate, hits_all=True, has_peers=True),
     "cleared by the script": Fault(NEWEST, is_cleared=True),
+    **{
+        f"{kind} fails at first": Fault(NEWEST, failing=(kind, lambda n: n in (1, 2, 4))) for kind in REQUESTS
+    },
+    "open keeps failing": Fault(NOWHERE, failing=("open", lambda n: True)),
+    "stat keeps failing": Fault(NOWHERE, failing=("stat", lambda n: True)),
 }
 
 
@@ -123,10 +176,22 @@ def play_fault(request, tmp_path, monkeypatch, caplog):
         if fault.is_cleared:
             backup.open("restart")
 
+        failed = []
+
         def before_load():
             if fault.is_cleared:
                 shutil.rmtree(checkpoints.folder)
+            if fault.failing:
+                retry_quickly(monkeypatch, attempts=2 if fault.resumes_from == NOWHERE else 200)
+                failed.append(fail_requests(monkeypatch, checkpoints.folder, *fault.failing))
 
+        if fault.failing and fault.failing[0] in checkpoints.unused_requests:
+            assert checkpoints.start(before_load) == checkpoints.weights[newest] and not failed[0]
+            return
+        if fault.resumes_from == NOWHERE:
+            with pytest.raises(storage_errors.StorageUnavailable, match="Input/output error"):
+                checkpoints.start(before_load)
+            return
         if fault.resumes_from == REFUSAL:
             with pytest.raises((StateError, SettingsError, ConfigError), match="is damaged"):
                 checkpoints.start(before_load)
@@ -137,6 +202,8 @@ def play_fault(request, tmp_path, monkeypatch, caplog):
             PEERS: PEERS,
         }
         assert checkpoints.start(before_load) == expected[fault.resumes_from]
+        if fault.failing:
+            assert failed[0] and "damaged" not in caplog.text
         if fault.damage and fault.resumes_from == PREVIOUS and checkpoints.names_damage:
             assert "is damaged" in caplog.text
 

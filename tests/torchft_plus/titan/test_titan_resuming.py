@@ -61,6 +61,7 @@ def test_a_run_resumes_from_its_newest_intact_checkpoint(job, damaged):
     resumed = job.train(3, *flags)
     assert (resumed.state, resumed.batches) == (straight.state, straight.batches[2:])
     assert any("step-3 is damaged" in one["text"] for one in resumed.events("warning"))
+    assert any("step 3 has cost 1 step" in one.get("reservation", "") for one in resumed.events("warning"))
     assert resumed.curve("ft/batches_lost") == [0] and "samples_lost" not in resumed.reservations()
     first, last = (saved_head_in(str(FOLDER / f"step-{step}")).metrics["ledger"] for step in (2, 3))
     assert (

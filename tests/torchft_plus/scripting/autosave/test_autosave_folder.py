@@ -19,6 +19,7 @@ from lighthouse.core.ids import COUNTER_BITS
 from torchft_plus import SettingsError, prepare
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options
 from torchft_plus.core.manager.job.folders import claim_port, holders, owner
+from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.autosave import autosave, removal, sharing
@@ -421,7 +422,8 @@ def test_training_outlives_its_object_store_but_does_not_start_without_it(bucket
         autosave_step(job, 4)
         assert job.train(6) == plain_weights(6)
     assert len(reports) == 1 and "a checkpoint could not be written" in reports[0]
-    with pytest.raises(SettingsError, match="the autosave folder cannot be read"), lone_job():
+    monkeypatch.setattr(deadlines, "STORAGE_ERRORS_S", 0)
+    with pytest.raises(StorageUnavailable, match=r"the autosave folder .* cannot be read"), lone_job():
         pass
 
 

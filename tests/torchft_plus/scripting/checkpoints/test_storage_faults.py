@@ -11,6 +11,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 
 
 class OfScript(Checkpoints):
+    unused_requests = ("stat",)
+
     def train(self):
         with lone_job() as job:
             for step in (2, 4):
@@ -28,6 +30,8 @@ class OfScript(Checkpoints):
 
 
 class OfAutosave(OfScript):
+    unused_requests = ()
+
     def train(self):
         with lone_job() as job:
             for step in (2, 4):

@@ -526,6 +526,24 @@ SCOPED_PATCHES = (
         checked_by=(Feature.FABRIC,),
     ),
     Entry(
+        "While a thread loads a checkpoint, a failure of the storage fails the load, also where a library would take it for"
+        " a missing file.",
+        if_wrong="One read error could make a framework skip the optimizer's state or the random state.",
+        files="core/manager/job/saves/hidden_errors.py",
+        names=(
+            Names("os.path", has="exists isdir isfile"),
+            Names("torch", has="load"),
+            Names("torch.distributed.checkpoint.filesystem:FileSystemReader", has="read_metadata"),
+        ),
+        marks="_install()",
+    ),
+    Entry(
+        "TorchTitan's checkpointer looks for its files through our storage layer.",
+        if_wrong="One read error could make it pass over a checkpoint.",
+        files="titan/stock/checkpoints.py",
+        marks="_storage exists isdir isfile",
+    ),
+    Entry(
         "During a micro-batch of `loader.steps()`, FSDP2 reduces the gradients although the script has deferred"
         " that.",
         if_wrong="A deferred gradient would be scaled wrongly or lost.",

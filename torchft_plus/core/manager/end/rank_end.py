@@ -14,6 +14,7 @@ from torchft_plus.core.manager.end import closing_verdict, finish_report, proces
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.rendezvous import Rendezvous
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
+from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.stepper import Stepper
@@ -74,7 +75,8 @@ class RankEnd:
             self._prepare_verdict(has_finished=is_done)
             if self._job.end.script_writes_output:
                 finish = self._final_state()
-        if process_end.is_refusal(process_end.unhandled_exception()):
+        error = process_end.unhandled_exception()
+        if process_end.is_refusal(error) or isinstance(error, StorageUnavailable):
             # The other ranks are about to raise the same. They must not exit first with "a rank was lost".
             self._loop.core.end()
             reason = None

@@ -522,8 +522,25 @@ def test_damaged_checkpoints_are_skipped_but_a_later_format_is_not():
 
 
 def test_a_checkpoint_that_is_damaged_on_another_rank_is_skipped_here_too():
-    others = iter([[False, "EOFError: cut"], None])
-    assert newest_usable("ab", lambda _: None, lambda _: None, lambda own: [own, next(others)]) == "b"
+    values = [None, None]
+    barrier = threading.Barrier(2, timeout=60)
+
+    def choose(rank):
+        def load(name):
+            if rank and name == "a":
+                raise EOFError("cut")
+
+        def exchange(own):
+            values[rank] = own
+            barrier.wait()
+            of_ranks = list(values)
+            barrier.wait()
+            return of_ranks
+
+        return newest_usable("ab", load, lambda _: None, exchange)
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(choose, range(2))) == ["b", "b"]
 
 
 def test_a_second_manager_is_refused_under_a_launcher(monkeypatch):
