@@ -25,7 +25,8 @@ def local_path(location: str) -> str | None:
     elif _URL.match(location):
         return None
     # A folder that is really named ~ may hold checkpoints.
-    return location if os.path.exists(location) else os.path.expanduser(location)
+    is_in_home = location.startswith("~") and not os.path.exists(location)
+    return os.path.expanduser(location) if is_in_home else location
 
 
 def protocol_problem(url: str) -> str | None:

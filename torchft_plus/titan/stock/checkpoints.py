@@ -24,7 +24,7 @@ from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.stock.stager import supply_stager
-from torchft_plus.titan.training.step_keeper import Pruning
+from torchft_plus.titan.training.port import Pruning
 
 _EXPORT_MARK = "model.safetensors.index.json"
 _MARKS = (".metadata", _EXPORT_MARK)

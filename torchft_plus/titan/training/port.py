@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -271,6 +271,10 @@ class Events(Protocol):
     def validating(self) -> AbstractContextManager[None]: ...
 
 
+type Pruning = Callable[[Callable[[int, int, int], bool]], object]
+"""Removes old checkpoints. A complete one goes only if the argument agrees, given its step, the save's, and ``keep``."""
+
+
 class CheckpointPort(Protocol):
     """torchtitan's checkpoint manager. ``load`` and ``save`` are collective."""
 
@@ -286,12 +290,15 @@ class CheckpointPort(Protocol):
         """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
         ...
 
-    def prune_only_if(self, may_prune: Callable[[int, int], bool]) -> None:
-        """Prune a complete checkpoint only if ``may_prune`` agrees. It gets that step, and the running save's."""
+    def prune_through(self, start: Callable[[Pruning], object]) -> None:
+        """Hand each of torchtitan's searches for old checkpoints to ``start``. Run them one at a time, on any thread."""
         ...
 
-    def complete_steps(self) -> list[int]:
-        """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out."""
+    def complete_steps(self, known: Collection[int] = ()) -> list[int]:
+        """Return the steps of the complete checkpoints, newest first. Since 0.4, exports for Hugging Face are left out.
+
+        The ``known`` steps count as complete if their folders still exist, which saves a request for each.
+        """
         ...
 
     def path_of(self, step: int, last_step: bool = False) -> str:

@@ -15,12 +15,11 @@ from torchft_plus.core.manager.job.folders.history_file import change_history
 from torchft_plus.core.manager.job.folders.keeper import FolderKeeper
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import deadlines
-from torchft_plus.titan.training.port import CheckpointPort
+from torchft_plus.titan.training.port import CheckpointPort, Pruning
 from torchft_plus.titan.training.step_folder import StepFolder, Steps
 
 logger = logging.getLogger(__name__)
 
-type Pruning = Callable[[Callable[[int, int, int], bool]], object]
 _NOT_PRUNED = "older checkpoints could not be removed"
 
 
