@@ -288,16 +288,20 @@ PRIVATE_NAMES = (
             Names("torchtitan.config.manager:ConfigManager", calls="_maybe_load_toml", before=(0, 3)),
             Names("torchtitan.config.manager:ConfigManager", has="_load_config", since=(0, 3), before=(0, 4)),
             Names("torchtitan.config.configurable:Configurable.Config", has="_owner", since=(0, 3)),
-            Names("torchtitan.components.checkpoint:CheckpointManager", has="_should_save", before=(0, 3)),
+            Names(
+                "torchtitan.components.checkpoint:CheckpointManager",
+                has="_should_save _purge_stale_checkpoints",
+                before=(0, 3),
+            ),
             Names(
                 "torchtitan.components.checkpointer:CheckpointManager",
-                has="_should_save",
+                has="_should_save _purge_stale_checkpoints",
                 since=(0, 3),
                 before=(0, 4),
             ),
             Names(
                 "torchtitan.components.checkpointer:BaseCheckpointManager",
-                has="_should_save _is_valid_checkpoint _is_resumable_checkpoint",
+                has="_should_save _purge_stale_checkpoints _is_valid_checkpoint _is_resumable_checkpoint",
                 since=(0, 4),
             ),
             Names(
