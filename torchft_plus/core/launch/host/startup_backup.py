@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable
@@ -93,7 +94,14 @@ class StartupBackup:
             self._submit(self._backup.remove_if_empty)
 
     def _submit(self, work: Callable[[], None]) -> _Task:
-        self._last = _Task(submit_io(self._io_queue, work), time.monotonic() + deadlines.CHECKPOINT_BACKUP_S)
+        def run() -> None:
+            # If the folder hangs, this call does, and it takes no lock in the kernel. Looking up a new name or creating
+            # one would, and a rank that waits for such a lock cannot be killed.
+            with contextlib.suppress(OSError):
+                os.scandir(self.folder.parent).close()
+            work()
+
+        self._last = _Task(submit_io(self._io_queue, run), time.monotonic() + deadlines.CHECKPOINT_BACKUP_S)
         return self._last
 
     def _close(self, incarnation: str) -> None:
