@@ -411,7 +411,8 @@ class RunFile:
             if near := _misspelt(name):
                 raise ConfigError(f"[{name}] is not a known table; did you mean [{near}]?")
             # With a config function, fields of torchtitan 0.3's config such as dump_folder are top-level keys.
-            if name not in OWN_TABLES and not isinstance(table, Mapping | list) and "run" not in document:
+            may_be_value = "run" in document or (name == "checkpointer" and table is False)
+            if name not in OWN_TABLES and not isinstance(table, Mapping | list) and not may_be_value:
                 raise ConfigError(f"{name} is outside every table: put it under the [section] it belongs to.")
         entries: Any = document.get("chaos", [])
         if not isinstance(entries, list):

@@ -79,7 +79,7 @@ def clean_up(
                 elif differences:
                     lines.extend(folder.after_differences(events, differences))
                 else:
-                    lines.extend(folder.after_default_run(events))
+                    folder.after_default_run(events)
             except Exception as error:  # noqa: BLE001 - the libraries behind fsspec have their own exceptions
                 lines.append(f"The autosaves in {name}/{SUBFOLDER} could not be removed: {error}.")
 
@@ -165,16 +165,18 @@ class _Folder:
         place = f"{self._name}/{SUBFOLDER}"
         return [f"The autosaves in {place} are kept. To resume from them, remove {SUSPECT} there."]
 
-    def after_default_run(self, events: list[Event]) -> list[str]:
-        """Remove the default folder of an unfinished run, unless it has the newest state."""
+    def after_default_run(self, events: list[Event]) -> None:
+        """Remove the states of an unfinished run if the framework has a checkpoint that is as new. The record names that."""
         matches = (_STEP.fullmatch(entry["name"].rpartition("/")[2]) for entry in self._list(self._own))
-        newest = max((int(match[1]) for match in matches if match), default=0)
+        states = {match[0]: int(match[1]) for match in matches if match}
         noted = self._read(RECORD).get("checkpoints", ())
-        if newest > max((step for step, _, path in noted if strict_paths.exists(path)), default=0):
-            return [f"The run has left an autosave. To resume from it, add --autosave {self._name}"]
-        if not self._is_of_other_run(events):
+        covered = max((step for step, _, path in noted if strict_paths.exists(path)), default=0)
+        if max(states.values(), default=0) > covered or self._is_of_other_run(events):
+            return
+        if not covered:
             self._remove()
-        return []
+        for name in states:
+            self._remove_tree(f"{self._own}/{name}")
 
     def _is_of_other_run(self, events: list[Event]) -> bool:
         """See ``last_run.py``."""

@@ -35,7 +35,7 @@ from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
 from torchft_plus.tools.render.kubernetes_pods import DATA, host_pod
 from torchft_plus.tools.render.kubernetes_storage import lasting_mounts, storage_of
 from torchft_plus.tools.render.kubernetes_values import MAX_NAME_CHARS, Object, Values
-from torchft_plus.tools.render.outputs import output_folders
+from torchft_plus.tools.render.outputs import UNFINISHED, output_folders
 from torchft_plus.tools.render.pod_patch import MAX_PATCH_BYTES, parse_patch
 from torchft_plus.tools.runs.check import check, check_for_elsewhere
 from torchft_plus.tools.runs.run import load_for_launch
@@ -137,26 +137,20 @@ def _slurm_parser() -> Parser:
     return parser
 
 
-def _check_checkpointer(run: RunFile) -> None:
-    """Call for a chain of TorchTitan jobs without ``checkpoint.enable``. Only a recipe can still have checkpoints."""
-    problem = "--max-jobs needs a checkpoint for the next job to resume from"
-    if "run" not in run.training:
-        raise ConfigError(f"{problem}: set checkpoint.enable = true.")
-    checkpointer = run.training.get("checkpointer")
-    if checkpointer is False:
-        raise ConfigError(f"{problem}: remove checkpointer = false.")
-    if checkpointer is None:
-        _warn(f"{problem}: make sure that the recipe has a checkpointer.")
-
-
 def _slurm(options: argparse.Namespace) -> int:
     run, name = _load(options, "slurm")
     if not options.minutes or not options.max_jobs:
         raise ConfigError(f"--{'max-jobs' if options.minutes else 'minutes'} is 0: give 1 or more.")
     if not 0 < options.warning_s < 60 * options.minutes or options.warning_s > 65_535:
         raise ConfigError(f"--warning-s is {options.warning_s}: give 1 to 65535, and less than --minutes.")
-    if options.max_jobs > 1 and run.launch.front_end is TORCHTITAN and not slurm.saves(run):
-        _check_checkpointer(run)
+    if (
+        options.max_jobs > 1
+        and run.launch.front_end is TORCHTITAN
+        and run.training.get("checkpointer") is False
+    ):
+        raise ConfigError(
+            "--max-jobs needs a save for the next job to resume from: remove checkpointer = false."
+        )
     for option in (*options.for_hosts, *options.for_launcher):
         if not option.startswith("-") or option == "--" or not option.isprintable():
             raise ConfigError(
@@ -363,6 +357,8 @@ def _check_storage(run: RunFile, values: Values, thorough: bool) -> None:
             )
             if what == "checkpoints":
                 raise ConfigError(message)
+            if what == UNFINISHED:
+                raise ConfigError(f"{message} To give up all steps at a stop, set checkpointer = false.")
             _warn(message)
     _warn_about_own_files(run, values)
     if not (values.run_claim or values.data_claim):
@@ -458,7 +454,8 @@ def _skypilot(options: argparse.Namespace) -> int:
         )
     runs_titan = run.launch.front_end is TORCHTITAN
     folders = output_folders(run, run.launch.env, not options.no_check) if runs_titan else {}
-    if (folder := folders.get("checkpoints")) and "://" not in folder and not os.path.isabs(folder):
+    folder = folders.get("checkpoints") or folders.get(UNFINISHED)
+    if folder and "://" not in folder and not os.path.isabs(folder):
         _warn(
             f"checkpoints would be written to {folder} in the working directory, which SkyPilot deletes with the"
             " cluster: put dump_folder on a bucket or a file system that all nodes mount."

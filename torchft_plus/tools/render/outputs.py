@@ -8,9 +8,11 @@ from importlib.util import find_spec
 
 from torchft_plus.core.config import RunFile
 
+UNFINISHED = "the saves of an unfinished run"
+
 
 def output_folders(run: RunFile, variables: Mapping[str, str], thorough: bool) -> dict[str, str | None]:
-    """Return the folders of "checkpoints" and "TensorBoard files", for those that are enabled.
+    """Return the folders of "checkpoints", "TensorBoard files" and ``UNFINISHED``, for those that are enabled.
 
     Args:
         run: The run file.
@@ -48,4 +50,6 @@ def output_folders(run: RunFile, variables: Mapping[str, str], thorough: bool) -
             else:
                 folder = folder if "://" in folder or folder.startswith("$") else os.path.join(base, folder)
             folders[what] = None if "$" in folder else folder
+    if config.dump_folder and config.saves_unfinished and not tables.get("checkpoint", {}).get("enable"):
+        folders[UNFINISHED] = None if "$" in config.dump_folder else config.dump_folder
     return folders

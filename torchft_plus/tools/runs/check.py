@@ -112,6 +112,7 @@ def check(
 
 def check_for_elsewhere(run: RunFile) -> None:
     """Check a run that is about to wait in a queue, without its files, and print its warnings. Raises ConfigError."""
+    _check_lasting_folder(run)
     warnings = [*run.warnings, *_check_events(run), *_autosave_here(run)]
     if run.launch.front_end is TORCHTITAN and find_spec("torchtitan") is None:
         warnings.append("TorchTitan's tables are not checked, since it is not installed here")
@@ -204,7 +205,20 @@ def _check_program(run: RunFile) -> None:
             )
 
 
+def _check_lasting_folder(run: RunFile) -> None:
+    """Refuse an unchanged script whose steps a stop would lose, because only a shared run folder has a default autosave."""
+    launch = run.launch
+    if launch.patch_trainers and not (
+        run.fault_tolerance.autosave or launch.cluster.traits.shares_run_folder
+    ):
+        raise ConfigError(
+            f"with launch.backend = {launch.cluster.backend!r} no folder is known that outlasts the hosts, so a stop could"
+            " lose every step: pass --autosave with a folder or URL that all hosts share, or --autosave off."
+        )
+
+
 def _check_options(run: RunFile) -> None:
+    _check_lasting_folder(run)
     launch = run.launch
     if not launch.command:
         return

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 from rich.text import Text
@@ -46,6 +47,9 @@ from torchft_plus.core.launch.verdict import Verdict, verdict_of
 from torchft_plus.core.process import launch_file
 from torchft_plus.titan.display import Figures, LogPlace
 from torchft_plus.tools.runs.check import check
+
+if TYPE_CHECKING:
+    from torchft_plus.scripting.autosave.left_behind import LeftBehind
 
 _FIRST_VERSION = f"{versions.FOLDER}/1"
 
@@ -187,6 +191,11 @@ def supervise(
     if run_file.launch.cluster.adopt:
         run_file = launch_record.adopted(run_file, folder_of(for_launcher(run_file, environment)))
     run_file = for_launcher(run_file, environment)
+    left_behind = _left_behind(run_file) if chaos is None and not is_stock_job else None
+    if left_behind is not None and (autosave := left_behind.find()):
+        text = f"this command has not finished before, and continues: remove {autosave} to start over"
+        console.print(Text(text), soft_wrap=True)
+        run_file = left_behind.continuing(autosave)
     check(run_file, thorough=False)
     earlier = folder_of(run_file)
     created = [name for name in ("events", TOKEN_FILE, _FIRST_VERSION) if not os.path.lexists(earlier / name)]
@@ -246,12 +255,27 @@ def supervise(
 
         status = outcome.summary.exit_code
         differences = outcome.summary.unaccepted if status == ExitCode.MODEL_DIFFERS else ()
-        for line in clean_up(run_file, folders, status == ExitCode.GOOD, differences):
+        lines = clean_up(run_file, folders, status == ExitCode.GOOD, differences)
+        is_unfinished = status != ExitCode.GOOD and not differences
+        if left_behind is not None and is_unfinished and not folders[0].fields.get("named"):
+            lines += left_behind.remember(folders[0].text("folder"))
+        for line in lines:
             console.print(Text(line), soft_wrap=True)
     _conclude(
         folder, outcome, console, view, with_verdict=chaos is None, is_stock_job=is_stock_job, traits=traits
     )
     return outcome.summary
+
+
+def _left_behind(run_file: RunFile) -> LeftBehind | None:
+    """Return what finds and remembers the run's default autosave, if it has one."""
+    if not run_file.launch.patch_trainers or run_file.fault_tolerance.autosave or run_file.launch.rehearse:
+        return None
+    from torchft_plus.scripting.autosave.left_behind import (
+        LeftBehind,  # TorchTitan runs without that package.
+    )
+
+    return LeftBehind(run_file)
 
 
 def _log_file_bytes(run_file: RunFile) -> int:

@@ -164,7 +164,7 @@ def test_an_agent_gets_the_command_and_the_option_without_a_run_file(start, tmp_
     )
     hosts = ["--launch.backend=ssh", '--launch.hosts=["127.0.0.1"]', '--launch.ssh_command=["sh", "ssh"]']
     binds = ["--launch.bind=127.0.0.1:0", "--lighthouse.bind=127.0.0.1:0", "--launch.env.RECIPE=x.toml"]
-    status, output = finish(start(*hosts, *binds, "show.py", "$HOME/a b", "--"))
+    status, output = finish(start(*hosts, *binds, "--autosave=off", "show.py", "$HOME/a b", "--"))
     path, words = json.loads((tmp_path / "seen").read_text())
     assert path == f"{ROOT}/torchft_plus/tools/startup:{ROOT}" and words == ["$HOME/a b", "--"]
     assert status == 1 and "without a committed step" in output

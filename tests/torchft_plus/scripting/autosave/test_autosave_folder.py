@@ -6,6 +6,8 @@ import json
 import os
 import subprocess
 import threading
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -16,21 +18,24 @@ from support.checkpoint_jobs import lone_job, lone_manager, plain_weights, run_a
 
 from lighthouse.common import exit_status
 from lighthouse.core.ids import COUNTER_BITS
-from torchft_plus import SettingsError, prepare
+from torchft_plus import GracefulExit, SettingsError, prepare
+from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE, Options
+from torchft_plus.core.config.run_file import Launch
 from torchft_plus.core.manager.job.folders import claim_port, holders, owner
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.autosave import autosave, removal, sharing
 from torchft_plus.scripting.autosave.autosave import autosave_of
 from torchft_plus.scripting.autosave.launcher import clean_up
+from torchft_plus.scripting.autosave.left_behind import LeftBehind
 from torchft_plus.scripting.checkpoints import folder_save
 from torchft_plus.scripting.checkpoints.folder import RankFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 OF_ANY_RESUME = ("resumed", "resumed_after_change")
-TAKEN = "another launch is writing checkpoints to"
 
 
 @pytest.fixture
@@ -83,6 +88,14 @@ def autosave_step(job, step):
     autosave_of(job.manager).hasten()
     job.train(step + 1)
     settle()
+
+
+def train_until_ousted(job):
+    with pytest.raises(GracefulExit) as left:
+        autosave_step(job, 6)
+        job.train(9)
+    settle()
+    assert left.value.code == exit_status.REFUSED
 
 
 def finish(job):
@@ -142,23 +155,30 @@ def test_a_job_that_slurm_has_replaced_leaves_the_default_folder_alone(
             autosave_of(second.manager).note_checkpoint(tmp_path, second.manager.progress())
             settle()
             files = contents(folder)
-            autosave_step(first, 6)
+            train_until_ousted(first)
             epoch = first.manager.last_commit().quorum_id >> COUNTER_BITS
             clean_up_after({"folder": str(folder.parent), "epoch": epoch}, has_succeeded=False)
-            assert endings == [2] and contents(folder) == files
+            assert not endings and contents(folder) == files
 
 
-def test_a_superseded_launch_changes_nothing_and_ends(folder, endings, silent):
+def test_a_superseded_launch_stops_and_saves_only_beside_the_history(folder, endings, silent, monkeypatch):
     with lone_job() as first, lone_job() as second:
         reports = reports_of(first)
         autosave_step(first, 2)
         assert second.train(3) == plain_weights(3)
         settle()
         files = contents(folder)
-        autosave_step(first, 6)
-        assert endings == [2]
+        train_until_ousted(first)
+        assert not endings
         finish(first)
-        assert len(reports) == 1 and TAKEN in reports[0]
+        (beside,) = folder.glob(".torchft_plus/ousted-*")
+        assert str(beside) in reports[-1]
+        with monkeypatch.context() as patch:
+            patch.setenv("TORCHFT_PLUS_AUTOSAVE", str(beside))
+            with lone_job() as later:
+                later.manager.start_quorum()
+                assert later.manager.current_step() == first.manager.current_step() > 2
+                assert later.train(9) == plain_weights(9)
         assert contents(folder) == files
         autosave_step(second, 4)
         assert steps_in(folder) == [2, 4]
@@ -173,7 +193,7 @@ def test_a_superseded_launch_does_not_succeed(folder, endings, silent, monkeypat
         autosave_step(first, 2)
         second.manager.start_quorum()
         first.manager.shutdown()
-        assert endings == [2] and not removals
+        assert job_of(first.manager).parts.get(LastCopy).lost_claim and not removals
 
 
 def test_a_finished_run_leaves_the_folder_to_one_that_has_come_since(folder, endings, monkeypatch):
@@ -225,8 +245,8 @@ def test_a_run_that_loses_its_claim_within_a_write_does_not_prune(folder, ending
         autosave_step(job, 2)
         autosave_step(job, 4)
         monkeypatch.setattr(folder_save, "save", save)
-        autosave_step(job, 6)
-    assert steps_in(folder) == [2, 4, 6] and endings == [2]
+        train_until_ousted(job)
+    assert steps_in(folder) == [2, 4, 6] and not endings
 
 
 def test_a_job_is_refused_if_another_has_saved_since_its_process_began(folder, endings, monkeypatch):
@@ -302,8 +322,26 @@ def test_an_unfinished_run_leaves_its_default_autosave_only_as_the_newest_state(
         progress = job.manager.progress() | {"step": checkpoint_step}
         autosave_of(job.manager).note_checkpoint(tmp_path if exists else tmp_path / "pruned", progress)
     fields = {"folder": str(folder.parent), "named": False, "epoch": progress["quorum_id"] >> COUNTER_BITS}
-    lines = clean_up_after(fields, has_succeeded=False)
-    assert folder.exists() == stays == (f"--autosave {folder.parent}" in "".join(lines))
+    clean_up_after(fields, has_succeeded=False)
+    assert bool(list(folder.glob("step-*"))) == stays and (folder / "job.json").exists()
+
+
+def test_only_the_same_command_with_the_same_script_finds_the_default_autosave(folder, tmp_path):
+    def left_behind(*words):
+        launch = Launch(command=("python", str(script), *words), patch_trainers=True)
+        return LeftBehind(replace(RunFile.from_document(Path(), {}), launch=launch))
+
+    (script := tmp_path / "train.py").write_text("first")
+    assert not left_behind().remember(str(folder.parent)) and not left_behind().find()
+    with lone_job() as job:
+        autosave_step(job, 2)
+    assert left_behind().remember(str(folder.parent))
+    assert left_behind().find() == str(folder.parent) and not left_behind("--lr=2").find()
+    script.write_text("second")
+    assert not left_behind().find()
+    script.write_text("first")
+    finish(job)
+    assert not left_behind().find()
 
 
 def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(folder):

@@ -102,7 +102,7 @@ MISTAKES = [
     ),
     *((f"{command} {words}", PLAIN, sentence) for command in RENDERERS for words, sentence in OF_RENDERERS),
     *((line, PLAIN, sentence) for line, sentence in OF_ONE),
-    ("slurm --max-jobs 2", TITAN, "--max-jobs needs a checkpoint"),
+    ("slurm --max-jobs 2", f"checkpointer = false\n{TITAN}", "--max-jobs needs a save"),
     (
         "slurm --max-jobs 2 --no-check",
         f"{RECIPE}checkpointer = false\n{TITAN}",
@@ -207,12 +207,12 @@ def test_the_batch_script_asks_for_a_last_checkpoint_only_if_the_trainer_support
 
 
 @pytest.mark.parametrize("keys", ["", "checkpointer.interval = 100\n"], ids=["in the recipe", "in the file"])
-def test_a_chain_may_resume_from_the_checkpointer_of_a_recipe(
+def test_a_chain_resumes_with_or_without_a_checkpointer(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], keys: str
 ) -> None:
     (tmp_path / "run.toml").write_text(RECIPE + keys + TITAN)
     assert main(["slurm", str(tmp_path / "run.toml"), "--max-jobs", "2", "--no-check"]) == 0
-    assert ("make sure that the recipe has a checkpointer" in capsys.readouterr().err) == (not keys)
+    assert "--max-jobs" not in capsys.readouterr().err
 
 
 def test_no_parser_can_take_a_string_for_a_number_or_a_boolean(call: Call) -> None:
@@ -317,7 +317,8 @@ def test_a_wrong_pod_patch_is_refused(call: Call, patch: str, message: str) -> N
         ("--data-claim d --job.dump_folder '$OUT/x' --launch.env.OUT /data", True),
         ("--checkpoint.folder s3://bucket/x", True),
         ("--pod-patch patch.yaml --job.dump_folder $PWD/x", True),
-        ("--checkpoint.no-enable", True),
+        ("--checkpoint.no-enable", False),
+        ("--checkpoint.no-enable --data-claim d --job.dump_folder /data/x", True),
     ],
 )
 def test_checkpoints_must_outlive_a_pod(call: Call, tmp_path: Path, words: str, is_kept: bool) -> None:
@@ -327,6 +328,14 @@ def test_checkpoints_must_outlive_a_pod(call: Call, tmp_path: Path, words: str, 
     line = f"{KUBERNETES} --no-check {words.replace('$PWD', str(tmp_path))}"
     printed = call(line, f"{TITAN}[checkpoint]\nenable = true", status=0 if is_kept else 2)
     assert ("inside a container" in printed) != is_kept
+
+
+def test_a_job_without_a_lasting_folder_must_give_up_its_steps_by_name(call: Call) -> None:
+    assert "set checkpointer = false" in call(f"{KUBERNETES} --no-check", TITAN, status=2)
+    assert "inside a container" not in call(f"{KUBERNETES} --no-check", f"checkpointer = false\n{TITAN}")
+    patched = f"{KUBERNETES} --launch.patch_trainers true"
+    assert "--autosave off" in call(patched, status=2)
+    assert "kind: Job" in call(f"{patched} --fault_tolerance.autosave off")
 
 
 @pytest.mark.parametrize(

@@ -94,6 +94,12 @@ class Results:
         ownership.remove_own(path, within=path.parent)
         ownership.write_own(path, json.dumps({"format": _FORMAT, **asdict(result)}, indent=1) + "\n")
 
+    @property
+    def key(self) -> str:
+        """A digest of the directory, the command, the settings and the files that the command names."""
+        launch = self._run.launch
+        return _digest([self.folder, launch.command or launch.module, sorted(self.launcher_parts.items())])
+
     def _path(self) -> Path:
         launch = self._run.launch
         name = _digest([self.folder, launch.command or launch.module])
