@@ -41,14 +41,14 @@ class Job:
         )
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
 
-    def train(self, steps, folder=None, every=2, **options):
+    def train(self, steps, folder=None, every=2, keep=2, **options):
         while (step := self.manager.current_step()) < steps:
             self.optimizer.zero_grad()
             loss_of(self.model, step).backward()
             self.optimizer.step()
             self.scheduler.step()
             if folder is not None and self.manager.current_step() % every == 0:
-                self.manager.save_checkpoint(folder, **options)
+                self.manager.save_checkpoint(folder, keep=keep, **options)
         return weights_of(self.net)
 
 

@@ -8,6 +8,7 @@ import pytest
 from support.checkpoint_jobs import lone_job, plain_weights, run_all, steps_in
 
 from lighthouse.common import exit_status
+from torchft_plus import GracefulExit
 from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.scripting.checkpoints import folder_save
@@ -39,26 +40,25 @@ def owner_threads():
     return {thread for thread in threading.enumerate() if thread.name == "folder-owner"}
 
 
-@pytest.mark.parametrize(("resumes", "keep"), [(False, 1), (True, None)])
-def test_a_second_launch_ends_at_its_first_save_and_changes_nothing(tmp_path, endings, causes, resumes, keep):
+def ousted_steps(folder):
+    return [step for place in folder.glob(".torchft_plus/ousted-*") for step in steps_in(place)]
+
+
+def test_a_second_launch_that_only_saves_stops_then_and_saves_beside_the_history(tmp_path, endings, causes):
     with lone_job() as first, lone_job() as second:
         first.train(2, tmp_path)
-        if resumes:
-            second.manager.load_checkpoint(tmp_path)
-        with pytest.raises(OSError, match="another launch"):  # Only because the process has not really ended.
-            second.train(3, tmp_path, every=3, keep=keep, strict=True)
+        with pytest.raises(GracefulExit) as left:
+            second.train(9, tmp_path, every=3, keep=1)
         second.manager.shutdown(wait=False)
         first.train(4, tmp_path)
-    assert steps_in(tmp_path) == [2, 4]
-    ((status, message),) = endings
-    assert status == 2 and str(tmp_path) in message
-    assert causes == ["folder_in_use"]
+    assert steps_in(tmp_path) == [2, 4] and ousted_steps(tmp_path) == [3]
+    assert causes == ["folder_in_use"] and left.value.code == 2 and not endings
 
 
 def test_a_reader_and_a_launch_whose_files_cannot_collide_are_not_affected(tmp_path, endings):
     with lone_job() as first, lone_job() as reader, lone_job() as other:
         first.train(2, tmp_path)
-        assert reader.manager.load_checkpoint(tmp_path)
+        assert reader.manager.load_checkpoint(tmp_path, read_only=True)
         assert reader.train(4, tmp_path / "evaluation") == plain_weights(4)
         other.train(3, tmp_path, every=3, keep=None)
     assert steps_in(tmp_path) == [2, 3] and not endings
@@ -80,9 +80,21 @@ def test_a_launch_that_is_superseded_within_a_save_does_not_prune(tmp_path, endi
     with lone_job() as job:
         job.train(2, tmp_path, keep=1)
         monkeypatch.setattr(folder_save, "save", save_and_lose)
-        job.train(5, tmp_path, keep=1)
-    assert steps_in(tmp_path) == [2, 4] and [status for status, _ in endings] == [2]
-    assert causes == ["folder_taken_over"]
+        with pytest.raises(GracefulExit) as left:
+            job.train(9, tmp_path, keep=1)
+    assert (
+        steps_in(tmp_path) == [2, 4]
+        and causes == ["folder_taken_over"]
+        and left.value.code == 2
+        and not endings
+    )
+    (beside,) = tmp_path.glob(".torchft_plus/ousted-*")
+    with lone_job() as later:
+        assert (
+            later.manager.load_checkpoint(beside)
+            and later.manager.current_step() == job.manager.current_step()
+        )
+        assert later.train(6) == plain_weights(6)
 
 
 def test_a_dead_owner_on_another_host_needs_no_person(tmp_path, endings, monkeypatch):
@@ -119,11 +131,10 @@ def test_a_new_folder_for_each_save_costs_one_thread_and_a_save_after_shutdown_n
     assert not owner_threads() - before and not list(tmp_path.glob("*/.torchft_plus"))
 
 
-def test_a_second_launch_that_has_asked_for_a_save_ends_before_its_first_step(tmp_path, endings, monkeypatch):
+def test_a_second_launch_that_resumes_ends_before_its_first_step(tmp_path, endings, monkeypatch):
     with lone_job() as first, lone_job() as second:
         first.train(2, tmp_path)
         second.manager.load_checkpoint(tmp_path)
-        second.manager.save_checkpoint(tmp_path)
         monkeypatch.setattr(
             exit_status, "end_now", lambda _, status: endings.append((status, second.manager.last_outcome))
         )
@@ -131,16 +142,22 @@ def test_a_second_launch_that_has_asked_for_a_save_ends_before_its_first_step(tm
     assert endings == [(2, None)]
 
 
-def test_a_load_warns_once_of_a_live_owner_and_claims_nothing(tmp_path, endings, caplog):
-    with lone_job() as first, lone_job() as reader:
+def test_a_job_that_takes_no_step_or_only_reads_claims_nothing(tmp_path, endings):
+    with lone_job() as first, lone_job() as evaluation, lone_job() as branch:
         first.train(2, tmp_path)
-        for _ in range(2):
-            reader.manager.load_checkpoint(tmp_path)
-        reader.train(3)
+        assert evaluation.manager.load_checkpoint(tmp_path)
+        assert branch.manager.load_checkpoint(tmp_path, read_only=True)
+        branch.train(3)
         assert len(list(tmp_path.glob(".torchft_plus/owner/*.json"))) == 1
-    with lone_job() as later:
-        later.manager.load_checkpoint(tmp_path)
-    assert caplog.text.count("has a claim on") == 1 and not endings
+    assert not endings
+
+
+def test_by_default_no_checkpoint_is_removed(tmp_path):
+    with lone_job() as job:
+        for step in range(1, 5):
+            job.train(step)
+            job.manager.save_checkpoint(tmp_path)
+    assert steps_in(tmp_path) == [1, 2, 3, 4]
 
 
 def test_a_second_launch_spares_what_the_first_has_saved_before_it_ended(tmp_path, endings, caplog):
