@@ -50,8 +50,8 @@ class StockCheckpoints:
         self.folder: str = checkpointer.folder
         self.initial_path: str | None = getattr(checkpointer, "initial_load_path", None)
         self.load_only: bool = getattr(checkpointer, "load_only", False)
-        self._start_pruning: Callable[[Pruning], object] = lambda prune: prune(
-            lambda step, saving, keep: True
+        self._start_pruning: Callable[[int, Pruning], object] = lambda _, prune: prune(
+            lambda step, keep: True
         )
         self._may_prune: Callable[[int], bool] = lambda step: False
         """The rule of the pruning that is running."""
@@ -77,15 +77,14 @@ class StockCheckpoints:
 
     def _purge_later(self, purge: Callable[..., object], *args: Any, **kwargs: Any) -> None:
         """Take torchtitan's search for old checkpoints, which asks about each of them, off the training thread."""
-        saving = self._saving
         keep = self.keep
 
-        def prune(is_superseded: Callable[[int, int, int], bool]) -> None:
-            self._may_prune = lambda step: is_superseded(step, saving, keep)
+        def prune(is_superseded: Callable[[int, int], bool]) -> None:
+            self._may_prune = lambda step: is_superseded(step, keep)
             purge(*args, **kwargs)
 
         if keep > 0:
-            self._start_pruning(prune)
+            self._start_pruning(self._saving, prune)
 
     def _may_delete(self, path: str) -> bool:
         """Return False for a checkpoint that is still needed, or an unfinished one that another group may be writing.
@@ -130,7 +129,7 @@ class StockCheckpoints:
     def keep(self) -> int:
         return getattr(self._checkpointer, "keep_latest_k", 0)
 
-    def prune_through(self, start: Callable[[Pruning], object]) -> None:
+    def prune_through(self, start: Callable[[int, Pruning], object]) -> None:
         self._start_pruning = start
 
     def list_folder(self) -> list[str]:

@@ -271,8 +271,8 @@ class Events(Protocol):
     def validating(self) -> AbstractContextManager[None]: ...
 
 
-type Pruning = Callable[[Callable[[int, int, int], bool]], object]
-"""Removes old checkpoints. A complete one goes only if the argument agrees, given its step, the save's, and ``keep``."""
+type Pruning = Callable[[Callable[[int, int], bool]], object]
+"""Removes old checkpoints. A complete one goes only if the argument agrees, given its step and ``keep``."""
 
 
 class CheckpointPort(Protocol):
@@ -290,8 +290,8 @@ class CheckpointPort(Protocol):
         """The ``keep_latest_k`` in force, or 0 if all checkpoints are kept."""
         ...
 
-    def prune_through(self, start: Callable[[Pruning], object]) -> None:
-        """Hand each of torchtitan's searches for old checkpoints to ``start``. Run them one at a time, on any thread."""
+    def prune_through(self, start: Callable[[int, Pruning], object]) -> None:
+        """Hand each pruning to ``start``, with the step of its save. Run them one at a time, on any thread."""
         ...
 
     def complete_steps(self, known: Collection[int] = ()) -> list[int]:

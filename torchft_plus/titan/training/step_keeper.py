@@ -44,7 +44,7 @@ class StepKeeper(FolderKeeper):
         """Held while files move to or from their place aside."""
         self._complete: list[int] = []
         """The steps that the last pruning has found complete. The next does not ask about them again."""
-        port.prune_through(lambda prune: self.later(partial(self._prune, prune), _NOT_PRUNED))
+        port.prune_through(lambda saving, prune: self.later(partial(self._prune, saving, prune), _NOT_PRUNED))
 
     # --- the history ---
 
@@ -116,11 +116,13 @@ class StepKeeper(FolderKeeper):
                     places.drop_aside()
                     self.folder.remove_empty_aside(step)
 
-    def _prune(self, prune: Pruning) -> None:
+    def _prune(self, saving: int, prune: Pruning) -> None:
         if self.may_remove():
-            steps = self.folder.steps(self._complete)
-            self._complete = [step for step in steps.current if step not in steps.aside]
-            prune(steps.is_superseded)
+            steps = self.folder.steps(
+                [*self._complete, saving]
+            )  # The running save does not count either way.
+            self._complete = [step for step in steps.current if step < saving and step not in steps.aside]
+            prune(lambda step, keep: steps.is_superseded(step, saving, keep))
 
 
 class StepWrite:
