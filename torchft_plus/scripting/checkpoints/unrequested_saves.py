@@ -33,6 +33,7 @@ class Heir(Enum):
 
 def name_for(folder: RankFolder, heir: Heir) -> str:
     """Return the place of a new save, relative to ``folder``. Raises OSError."""
+    folder.storage.renew(folder.root)  # Under the key of an older checkpoint, no launch would find the save.
     name = f"{OWN_FOLDER}/{_name_for_script(folder)}"
     return name if heir is Heir.SCRIPT else f"{name}-{command_digest()}"
 

@@ -42,6 +42,10 @@ class Storage(Protocol):
         """Return the names in ``folder``, or none if it is not a folder."""
         ...
 
+    def renew(self, folder: str) -> None:
+        """Make the next listing of ``folder`` show what other hosts have written, as far as possible. Never raises."""
+        ...
+
     def is_file(self, path: str) -> bool: ...
 
     def is_dir(self, path: str) -> bool: ...
@@ -137,6 +141,12 @@ class LocalStorage:
 
     def names(self, folder: str) -> list[str]:
         return strict_paths.names(folder)
+
+    def renew(self, folder: str) -> None:
+        place = f"{folder}/{ownership.OWN_FOLDER}-renewal"
+        with contextlib.suppress(OSError):  # A mount forgets the listing of a folder that it has changed.
+            os.mkdir(place)
+        ownership.remove_if_empty(place)
 
     def is_file(self, path: str) -> bool:
         return strict_paths.is_file(path)
@@ -243,6 +253,9 @@ class RemoteStorage:
             except (FileNotFoundError, NotADirectoryError):
                 return []
         return [path.rstrip("/").rpartition("/")[2] for path in paths if path.rstrip("/") != folder]
+
+    def renew(self, folder: str) -> None:
+        """Each listing asks the server."""
 
     def is_file(self, path: str) -> bool:
         return self._type(path) == "file"
