@@ -4,16 +4,19 @@ Each save fills its tensors with a number of its own, the stamp. The model is a 
 It sees the folder through the format's own loader, and through a job that only reads.
 
 Any action may meet a fault at one of its file operations, which include those on the claims. After a death, every further
-operation of that launch fails, so no handler cleans up. Time is virtual, and passes only while a launch waits for a claim.
+change by that launch fails, so no handler cleans up. Each launch sees the folder through the cache of its host.
+Time is virtual, and passes only while a launch waits. ``test_group_lives`` plays the groups of one launch.
 """
 
 import errno
+import itertools
 import os
 import random
 import re
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from hypothesis import Phase, settings
@@ -21,17 +24,27 @@ from hypothesis import strategies as st
 from hypothesis.internal.conjecture import providers
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from lighthouse.common import exit_status
 from support import save_sweep
+from support.lying_storage import NEEDS_SPACE, READS, Mount, error_of
 from support.seeding import RANDOM_SEED
-from torchft_plus.core.manager.job.folders import holders, owner
+from torchft_plus.core.manager.job.folders import claim_port, holders, keeper, lost_claims, owner
 from torchft_plus.core.manager.job.folders.claims import ClaimHolder
+from torchft_plus.core.manager.job.resuming import procedure
+from torchft_plus.core.manager.job.saves import storage_errors
 
 LONGEST_WAIT_S = 60
+RESCUED = ".torchft_plus/ousted-"
 DEATH = "death"
 FULL_DISK = "full disk"
 ONE_ERROR = "one error"
-_NEEDS_SPACE = ("create", "write", "write the rest of", "mkdir", "link")
+LASTING_ERRORS = "lasting errors"
+_ERRORS = (ONE_ERROR, LASTING_ERRORS)
+_RETRIES_S = 130
+"""How much longer a launch may wait while the storage fails."""
+HOSTS = ("without a cache", "nfs a", "nfs b", "nocto")
+"""The two clients of NFS keep their caches from launch to launch. A mount with ``nocto`` would hide a new checkpoint from
+any program, so each launch gets a new one.
+"""
 
 
 class Refused(Exception):
@@ -49,8 +62,8 @@ class Format:
     """It makes room before a save, so a failed one leaves one checkpoint fewer."""
     is_automatic = False
     """True for the autosave. A user goes back by removing steps, and a fault at the start refuses the launch."""
-    claims_at_first_save = False
-    """Only then does a launch claim the folder and begin its history, because until then it could be a reader."""
+    records_at_first_save = False
+    """Only then does a launch begin its history. It claims the folder then too, or at its first step if it resumes from it."""
     spares_named = False
     """Whether pruning keeps the checkpoint that the user has named for loading."""
 
@@ -64,6 +77,10 @@ class Format:
 
     def found(self):
         """Return the stamp at each place that the format's own loader can read completely."""
+        raise NotImplementedError
+
+    def rescued(self):
+        """Return the stamps that launches have saved beside the history after they had lost the folder."""
         raise NotImplementedError
 
     def remove(self, place):
@@ -82,8 +99,8 @@ class Format:
         """Save as the stock job or an earlier release does."""
         raise NotImplementedError
 
-    def operations(self, before):
-        """Return a context in which ``before(name, paths)`` precedes each operation. See ``save_sweep.intercepted``."""
+    def operations(self, current):
+        """Return a context in which each operation goes through the ``Mount`` that ``current()`` returns."""
         raise NotImplementedError
 
 
@@ -95,23 +112,29 @@ class Fault:
     _seen: int = 0
 
     def before(self, name, paths):
+        if name in READS and self.kind in (DEATH, FULL_DISK):
+            return
         self._seen += 1
         fails = {
             DEATH: self._seen > self.operation,
-            FULL_DISK: self._seen > self.operation and name in _NEEDS_SPACE,
+            FULL_DISK: self._seen > self.operation and name in NEEDS_SPACE,
             ONE_ERROR: self._seen == self.operation + 1,
+            LASTING_ERRORS: self._seen > self.operation,
         }[self.kind]
         if fails:
             self.has_hit = True
-            number = errno.ENOSPC if self.kind == FULL_DISK else errno.EIO
-            raise OSError(number, os.strerror(number), paths[-1])
+            raise error_of(errno.EDQUOT if self.kind == FULL_DISK else errno.EIO, paths[-1])
 
 
 class Process:
     """What the model knows of a launch."""
 
-    def __init__(self, number):
+    def __init__(self, number, mount):
         self.name = f"launch{number}"
+        self.mount = mount
+        self.is_reachable = True
+        self.hangs = False
+        """Its mount does, so it writes no heartbeats."""
         self.launch = None
         self.claims = []
         self.tip = None
@@ -142,6 +165,7 @@ class Life:
         self._acting = None
         self._may_have_stale_claim = False
         self._now_s = 0.0
+        self._mounts = {}
         self._patch = pytest.MonkeyPatch()
         for step in earlier_steps:
             self._head = self._new_stamp(step, self._head)
@@ -151,23 +175,28 @@ class Life:
 
     def _replace_the_world(self):
         def holder_of(settings):
-            name = self._acting.name
+            name = self._acting.name if self._acting else "reader"
             return ClaimHolder(
-                settings.replica_id, name, settings.job_id, lighthouse=name, host=f"host-of-{name}"
+                settings.replica_id, name, settings.job_id, name, host=f"host-of-{name}", since_s=self._now_s
+            )
+
+        def answers(holder):
+            return (
+                self.running is not None and self.running.name == holder.token and self.running.is_reachable
             )
 
         def make_claim(claim, *arguments, **named):
             stock_init(claim, *arguments, **named)
-            self._acting.claims.append(claim)
+            if self._acting is not None:
+                self._acting.claims.append(claim)
 
-        def end_now(message, status):
-            assert status == 2, message
-            self._acting.exit_reason = message  # It goes on here, and must still change nothing.
+        def end(settings, reason, cause, place):
+            self._acting.exit_reason = reason  # It goes on here, and must still change no checkpoint.
 
         def sleep(seconds):
             self._now_s += seconds
             assert self._now_s < 1e5, "a launch waits for ever"
-            if self.running not in (None, self._acting):
+            if self.running not in (None, self._acting) and not self.running.hangs:
                 self._beat(self.running)
 
         def run_without_heartbeats(claim):
@@ -178,12 +207,17 @@ class Life:
         stock_run = owner.FolderOwner._run
         patch = self._patch
         patch.setattr(owner.FolderOwner, "__init__", make_claim)
-        patch.setattr(owner, "time", SimpleNamespace(monotonic=lambda: self._now_s, sleep=sleep))
+        for module in (owner, keeper, procedure, storage_errors):
+            patch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self._now_s, sleep=sleep))
+        patch.setattr(
+            keeper, "start_reading", save_sweep.run_now
+        )  # The order of the operations is then fixed.
+        patch.setattr(claim_port, "answers", answers)
         patch.setattr(owner.FolderOwner, "_run", run_without_heartbeats)
         patch.setattr(owner, "_POLL_S", 15)
         patch.setattr(holders, "holder_of", holder_of)
-        patch.setattr(holders, "lighthouse_instance", lambda settings: self._acting.name)
-        patch.setattr(exit_status, "end_now", end_now)
+        patch.setattr(holders, "lighthouse_instance", lambda settings: holder_of(settings).token)
+        patch.setattr(lost_claims, "end", end)
         patch.setattr(save_sweep, "_CLAIMS", re.compile("$^"))
         patch.setattr(os, "fsync", lambda _: None)  # Only a power failure would show the difference.
 
@@ -195,14 +229,20 @@ class Life:
 
     # --- the actions ---
 
-    def launch(self, place=None, fault=None):
+    def launch(self, place=None, fault=None, host=HOSTS[0]):
         """Start a launch while no other one runs."""
-        self.log.append(f"launch({place!r}, {fault})")
+        self.log.append(f"launch({place!r}, {fault}, {host!r})")
         if place is not None and self._format.is_automatic:
             self._remove_after(place)
-        process = self._new_process()
-        with self._action(process, fault):
-            process.launch = self._format.launch(self._keep, place)
+        process = self._new_process(host)
+        with self._action(process, fault), suppress(storage_errors.StorageUnavailable):
+            try:
+                process.launch = self._format.launch(self._keep, place)
+            except Refused as error:
+                raise AssertionError(f"history: a launch is refused for good: {error}") from error
+        if process.launch is None:
+            self._has_given_up(process, fault)
+            return
         process.named = self.places.get(place)
         process.tip = self._head if place is None else self.places[place]
         process.step = self._steps[process.tip]
@@ -211,22 +251,25 @@ class Life:
         )
         self.running = process
         self._after(fault)
-        if not self._format.claims_at_first_save:
+        if not self._format.records_at_first_save:
             self._has_claimed(process)
         self._check_unchanged({self._head})
 
-    def launch_beside(self):
-        """Start a second launch while the first is alive."""
-        self.log.append("launch_beside()")
-        process = self._new_process()
+    def launch_beside(self, obstacle=None):
+        """Start a second launch while the first is alive. A "firewall" hides its port, and a "cache" or "hang" its heartbeats."""
+        self.log.append(f"launch_beside({obstacle!r})")
+        process = self._new_process("nocto" if obstacle == "cache" else HOSTS[0])
+        self.running.is_reachable = obstacle != "firewall"
+        self.running.hangs = obstacle == "hang"
         with self._action(process, None):
             try:
                 process.launch = self._format.launch(self._keep, None)
-                if self._format.claims_at_first_save:
+                if self._format.records_at_first_save:
                     process.launch.train(1)
                     process.launch.save(self._new_stamp(0, None))
             except Refused as error:
                 process.exit_reason = str(error)
+        self.running.hangs = False
         assert f"host-of-{self.running.name}" in process.exit_reason, (
             "owner: a second launch was not told of the first"
         )
@@ -242,7 +285,9 @@ class Life:
         process.step += steps
         process.has_trained = True
         self._after(fault)
-        if self._format.claims_at_first_save:
+        if self._format.records_at_first_save:
+            if process.named is None:
+                self._has_claimed(process)
             self._check_unchanged({self._head})
         else:
             self._check_unchanged({process.tip} if begins_history else {self._head, process.tip})
@@ -295,11 +340,13 @@ class Life:
 
     def pause(self):
         self.log.append("pause()")
+        with self._action(self.running, None):  # Its host's cache then has the claims.
+            self._look(self.running)
         self.paused = self.running
         self.running = None
 
     def wake(self, on_leaving=False):
-        """Let the paused launch go on. If another has started meanwhile, it trains, tries to save, and must end."""
+        """Let the paused launch go on. If another has started meanwhile, it trains, saves elsewhere, and must end."""
         self.log.append(f"wake({on_leaving=})")
         process = self.paused
         self.paused = None
@@ -309,33 +356,58 @@ class Life:
         stamp = self._new_stamp(process.step + 1, process.tip)
         with self._action(process, None):
             process.launch.train(1)
-            has_written = (process.launch.save_on_leaving if on_leaving else process.launch.save)(stamp)
-        assert not has_written and self._format.found() == self.places, "owner: a superseded launch has saved"
+            if on_leaving or not process.launch.save(stamp):  # The lost claim then makes it leave.
+                process.launch.save_on_leaving(stamp)
+        assert self._format.found() == self.places, "owner: a superseded launch has changed the history"
+        assert stamp in self._format.rescued(), (
+            "stop: a superseded launch ends with the only copy of its steps"
+        )
         assert on_leaving or process.exit_reason, "owner: a superseded launch does not end"
         self._kill(process)
         self._check_unchanged({self._head})
 
     # --- processes ---
 
-    def _new_process(self):
-        self._processes.append(Process(len(self._processes)))
+    def _new_process(self, host):
+        if host == "nocto" or host not in self._mounts:
+            cache_s = {HOSTS[0]: 0, "nocto": 600}.get(host, 60)
+            self._mounts[host] = Mount(lambda: self._now_s, cache_s, revalidates=host != "nocto")
+        self._processes.append(Process(len(self._processes), self._mounts[host]))
         return self._processes[-1]
 
     @contextmanager
+    def _as(self, process, fault=lambda name, paths: None):
+        """Run the block on the host of ``process``. That may be within the wait of another one."""
+        outer = self._acting
+        with ExitStack() as stack, mock.patch.object(process.mount, "fault", fault):
+            if outer is None:
+                stack.enter_context(self._format.operations(lambda: self._acting and self._acting.mount))
+            stack.enter_context(mock.patch.object(self, "_acting", process))
+            yield
+
+    @contextmanager
     def _action(self, process, fault):
-        self._acting = process
+        self._now_s += 0.01
         fault = Fault(*fault) if fault else None
         began_s = self._now_s
         may_wait = (
             self._may_have_stale_claim or self.paused is not None or self.running not in (None, process)
         )
-        with ExitStack() as stack:
-            if fault is not None:
-                stack.enter_context(self._format.operations(fault.before))
+        with self._as(process, *[fault.before] if fault else []):
             yield
         self.fault_has_hit = fault is not None and fault.has_hit
         waited_s = self._now_s - began_s
-        assert waited_s <= LONGEST_WAIT_S * may_wait, f"owner: a launch has waited for {waited_s} s"
+        limit_s = LONGEST_WAIT_S * may_wait + _RETRIES_S * (self.fault_has_hit and fault.kind in _ERRORS)
+        assert waited_s <= limit_s + 1e-6, f"owner: a launch has waited for {waited_s} s"
+
+    def _has_given_up(self, process, fault):
+        assert self.fault_has_hit and fault[0] == LASTING_ERRORS, (
+            "history: a launch gives up, although the storage works"
+        )
+        self._kill(process)
+        self._may_have_stale_claim = True
+        self._has_claimed(process)
+        self._check_unchanged({self._head})
 
     def _after(self, fault):
         assert not self.running.exit_reason, "owner: the only live launch has ended"
@@ -344,6 +416,8 @@ class Life:
             self.running = None
             self._may_have_stale_claim = True
         elif self.fault_has_hit:
+            with self._as(self.running):  # Its threads try again.
+                self._look(self.running)
             self._beat(self.running)
 
     def _has_claimed(self, process):
@@ -354,10 +428,16 @@ class Life:
         if self.paused is not None:
             self.paused.is_superseded = True
 
-    def _beat(self, process):
+    def _look(self, process):
         for claim in process.claims:
             if not claim._is_released.is_set():
-                claim._turn(is_heartbeat=True)
+                claim.check()
+
+    def _beat(self, process):
+        with self._as(process):
+            for claim in process.claims:
+                if not claim._is_released.is_set():
+                    claim._turn(is_heartbeat=True)
 
     def _kill(self, process):
         """End its threads, without a change to the folder."""
@@ -365,10 +445,9 @@ class Life:
         def fail(name, paths):
             raise OSError(errno.EIO, "the process is dead")
 
-        self._acting = process
         if process.launch is None and not process.claims:
             return
-        with self._format.operations(fail):
+        with self._as(process, fail):
             if process.launch is not None:
                 with suppress(OSError):
                     process.launch.close()
@@ -480,7 +559,10 @@ def search(new_format, keeps, examples, operations):
         def _fault(self, chance, most):
             if self.rng.random() >= chance:
                 return None
-            return self.rng.choice([DEATH, DEATH, FULL_DISK, ONE_ERROR]), self.rng.randrange(most)
+            kind = self.rng.choice([DEATH, DEATH, FULL_DISK, ONE_ERROR, ONE_ERROR, LASTING_ERRORS])
+            return kind, self.rng.randrange(
+                most * (4 if kind in _ERRORS else 1)
+            )  # Most operations only read.
 
         def _act(self, life, rng):
             may_wake = life.paused is not None and (life.paused.is_superseded or life.running is None)
@@ -491,7 +573,8 @@ def search(new_format, keeps, examples, operations):
                 goes_back = places and rng.random() < 0.6
                 life.launch(
                     rng.choice(places) if goes_back else None,
-                    self._fault(0 if self.format.is_automatic else 0.15, 8),
+                    self._fault(0 if self.format.is_automatic else 0.35, 10),
+                    rng.choice(HOSTS),
                 )
             else:
                 actions = {
@@ -519,7 +602,7 @@ def search(new_format, keeps, examples, operations):
             elif action == "die":
                 life.die()
             elif action == "second":
-                life.launch_beside()
+                life.launch_beside(self.rng.choice([None, "firewall", "cache", "hang"]))
             elif action == "pause":
                 life.pause()
 
@@ -556,8 +639,37 @@ def die_at_every_operation_after_going_back(new_format, keep):
             life.save()
         return True
 
-    for action in ("save",) if new_format().claims_at_first_save else ("train", "save"):
+    for action in ("save",) if new_format().records_at_first_save else ("train", "save"):
         operation = 0
         while play(action, operation):
             operation += 1
         assert operation, f"no operation of {action} was intercepted"
+
+
+def fail_at_every_operation_of_a_launch(new_format, keep, kind):
+    """Errors begin at each operation of a launch in turn. Nothing is passed over, so the next save discards nothing."""
+    with life_of(new_format(), keep, (2, 4)) as life:
+        for operation in itertools.count():
+            life.launch(fault=(kind, operation))
+            has_hit = life.fault_has_hit
+            if life.running is not None:
+                life.train(1)
+                life.stop()
+            if not has_hit:
+                break
+    assert operation > 5, "the reads were not intercepted"
+
+
+def fail_at_every_operation_of_a_save(new_format, keep):
+    """One error hits each operation of a save in turn, in a folder that has checkpoints to keep and to prune."""
+    with life_of(new_format(), keep, (2, 4)) as life:
+        life.launch()
+        for operation in itertools.count():
+            life.train(1)
+            life.save((ONE_ERROR, operation))
+            if not life.fault_has_hit:
+                break
+            if len(life.places) > keep:  # The next save makes up for the pruning.
+                life.train(1)
+                life.save()
+    assert operation > 10, "the reads were not intercepted"

@@ -4,6 +4,7 @@ import importlib.util
 import itertools
 import re
 import shutil
+import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,23 +21,34 @@ from fsspec.core import url_to_fs
 from support.folder_lives import (
     DEATH,
     FULL_DISK,
+    LASTING_ERRORS,
+    ONE_ERROR,
+    RESCUED,
     Format,
     Refused,
     die_at_every_operation_after_going_back,
+    fail_at_every_operation_of_a_launch,
+    fail_at_every_operation_of_a_save,
     life_of,
     search,
 )
-from support.save_sweep import intercepted, stamp_of
+from support.lying_storage import Mount, mounted, mounted_by_thread
+from support.save_sweep import stamp_of
 from test_titan_save_sweep import disk_of, stock_checkpointer, writer  # noqa: F401 - A fixture.
 
 from lighthouse.common.messages import Head
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.manager.job.folders import owner
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles
+from torchft_plus.core.manager.job.folders.claims import Claimant
 from torchft_plus.core.manager.job.folders.history import History
+from torchft_plus.core.manager.job.folders.replacing import Replacement
+from torchft_plus.core.manager.job.saves import hidden_errors
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process import deadlines
 from torchft_plus.titan.stock.checkpoints import StockCheckpoints
-from torchft_plus.titan.training.folder_keeper import FolderKeeper
-from torchft_plus.titan.training.step_folder import StepFolder
+from torchft_plus.titan.training import disk as disk_module
+from torchft_plus.titan.training.step_folder import Steps
 
 pytestmark = [pytest.mark.titan, pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -71,8 +83,6 @@ class Launch:
         self._step += steps
         head = Head(self._manager.last_commit().step + 1)
         self._disk.step_finished(SimpleNamespace(refused=False, head=head))
-        if (storing := self._disk._keeper()._storing) is not None:
-            storing.exception(60)
 
     def save(self, stamp):
         self._fill(stamp)
@@ -132,13 +142,17 @@ class OnDisk(Format):
         files = self.files()
         places = {}
         for name in sorted(files, key=len):
-            if match := re.fullmatch(r"((?:.*/)?step-(\d+))/\.metadata", name):
+            if RESCUED not in name and (match := re.fullmatch(r"((?:.*/)?step-(\d+))/\.metadata", name)):
                 key = frozenset(content for path, content in files.items() if path.startswith(f"{match[1]}/"))
                 if key not in self._stamps:
                     self._stamps[key] = _stamp_in(f"{self.folder}/{match[1]}")
                 if self._stamps[key] is not None:
                     places.setdefault(int(match[2]), self._stamps[key])
         return places
+
+    def rescued(self):
+        marks = (name for name in self.files() if RESCUED in name and name.endswith("/.metadata"))
+        return {_stamp_in(f"{self.folder}/{name.removesuffix('/.metadata')}") for name in marks}
 
     def has_usual_name(self, place):
         return _stamp_in(f"{self.folder}/step-{place}") == self.found()[place]
@@ -148,8 +162,8 @@ class OnDisk(Format):
         paths = filter(Path.is_file, Path(self.folder).rglob("*"))
         return {str(path.relative_to(self.folder)): path.read_bytes() for path in paths}
 
-    def operations(self, before):
-        return intercepted(self.folder, before, ())
+    def operations(self, current):
+        return mounted(self.folder, current)
 
     def purge(self, path):
         shutil.rmtree(path, ignore_errors=True)
@@ -170,14 +184,14 @@ class InBucket(OnDisk):
         return {one["Key"].removeprefix(self._prefix): one["ETag"] for one in listing.get("Contents", [])}
 
     @contextmanager
-    def operations(self, before):
+    def operations(self, current):
         from s3fs import S3FileSystem, core
 
         stock = S3FileSystem._call_s3
 
         async def call(files, method, *arguments, **named):
             if method in self._WRITES + self._REMOVALS:
-                before("write" if method in self._WRITES else "remove", [named.get("Key", "")])
+                current().change("write" if method in self._WRITES else "remove", [named.get("Key", "")])
             return await stock(files, method, *arguments, **named)
 
         def call_and_wait(files, *arguments, **named):
@@ -224,6 +238,88 @@ def test_lives_in_a_bucket(bucket, writer):  # noqa: F811
     search(lambda: InBucket(bucket, f"run-{next(numbers)}", writer), KEEPS, examples=1, operations=8)
 
 
+@pytest.mark.parametrize("kind", [ONE_ERROR, pytest.param(LASTING_ERRORS, marks=pytest.mark.long)])
+def test_an_error_at_every_operation_of_a_launch(on_disk, kind):
+    fail_at_every_operation_of_a_launch(on_disk, 2, kind)
+
+
+def test_an_error_at_every_operation_of_a_save(on_disk):
+    fail_at_every_operation_of_a_save(on_disk, 2)
+
+
+def newest_that_loads(steps, load, *_, **__):
+    for step in steps:
+        with suppress(OSError, dcp.CheckpointException):
+            load(step)
+            return step
+    return None
+
+
+def test_the_model_notices_an_error_that_passes_for_damage(on_disk, monkeypatch):
+    monkeypatch.setattr(disk_module, "newest_usable", newest_that_loads)
+    monkeypatch.setattr(hidden_errors, "retried", lambda ask, _: ask())
+    with pytest.raises(AssertionError, match=r"^history: "):
+        fail_at_every_operation_of_a_launch(on_disk, 2, ONE_ERROR)
+
+
+def test_a_host_finds_a_checkpoint_that_it_has_seen_unfinished(on_disk):
+    with life_of(on_disk(), 2, (2,)) as life:
+        life.launch()
+        life.train(1)
+        life.save((DEATH, 3))
+        for host in ("nfs a", "nfs b", "nfs a"):
+            life.launch(host=host)
+            life.train(1)
+            if host == "nfs b":
+                life.save()
+            life.stop()
+
+
+def test_a_save_makes_about_as_many_requests_as_the_stock_jobs(tmp_path, writer, monkeypatch):  # noqa: F811
+    """In the background, and with ten checkpoints. The requests on the training thread are those that delay the step."""
+
+    def requests_of(name):
+        stock = stock_checkpointer(
+            tmp_path / name, torch.nn.Linear(4, 1), torch.zeros(4), keep_latest_k=10, async_mode="async"
+        )
+        stock.close()
+        stock.purge_queue.put = lambda path: path and shutil.rmtree(path)
+        disk = disk_of(writer, StockCheckpoints(stock, 60)) if name == "ours" else None
+        for step in range(1, 10):
+            (tmp_path / name / f"step-{step}").mkdir(parents=True)
+            (tmp_path / name / f"step-{step}/.metadata").touch()
+        for step in (10, 11, 12):
+            mount.requests.clear()
+            ended = threading.Event()
+            (disk or stock).save(step, False)
+            (disk._context.port.checkpoints.upload() if disk else stock.save_future).add_done_callback(
+                lambda _, ended=ended: ended.set()
+            )
+            assert ended.wait(60)
+            if disk:
+                disk._keeper().await_upkeep(60)
+        counts = mount.requests.total(), mount.requests[threading.current_thread()]
+        if disk:
+            disk.release_folder(has_finished=True)
+            assert sorted(disk._context.port.checkpoints.complete_steps()) in (
+                list(range(n, 13)) for n in (2, 3)
+            )
+        return counts
+
+    mount = Mount()
+    monkeypatch.setattr(threading.current_thread(), "mount", mount, raising=False)
+    monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 3600)
+    monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 3600)
+    with mounted_by_thread(tmp_path):
+        stock_total, stock_delaying = requests_of("stock")
+        total, delaying = requests_of("ours")
+    print(
+        f"requests: {total} against {stock_total}, and {delaying} against {stock_delaying} that delay the step"
+    )
+    assert total <= stock_total + 12, "the claims, the history and the place aside need only a fixed number"
+    assert delaying <= 3
+
+
 def test_a_dead_leaver_does_not_delay_a_later_launch(on_disk):
     with life_of(on_disk(), 2) as life:
         life.launch()
@@ -249,8 +345,11 @@ def test_going_back_to_a_history_whose_fork_is_pruned(on_disk):
 
 BUGS = {
     "going back discards nothing": (History, "continued_from", lambda history, *_: history, "history"),
-    "torchtitan prunes by step alone": (FolderKeeper, "_may_prune", lambda *_: True, "safety"),
-    "a checkpoint is overwritten in place": (StepFolder, "has_torch_checkpoint", lambda *_: False, "safety"),
+    "torchtitan prunes by step alone": (Steps, "is_superseded", lambda *_: True, "safety"),
+    "a checkpoint is overwritten in place": (Replacement, "set_aside", lambda *_, **__: False, "safety"),
+    "a silent claim counts as dead": (Claimant, "to_ask", lambda *_: [], "owner"),
+    "a lost claim loses the steps": (owner.FolderOwner, "refuge", lambda *_, **__: "", "stop"),
+    "a dead owner counts as alive": (owner, "_answering", list, "(owner|history)"),
     "a superseded launch does not notice": (ClaimFiles, "begin_generation", lambda *_: None, "owner"),
 }
 
@@ -269,12 +368,13 @@ def test_the_life_that_shows_the_planted_bugs(on_disk):
 
 def play_a_troubled_life(titan):
     with life_of(titan, 2, (2, 4, 5)) as life:
-        life.launch(2)
+        life.launch(2, host="nocto")
         life.train(2)
         life.save((FULL_DISK, 6))
         life.save()
         life.pause()
         life.launch()
-        life.launch_beside()
+        for obstacle in ("firewall", "cache", "hang"):
+            life.launch_beside(obstacle)
         life.stop()
         life.wake()

@@ -2,7 +2,6 @@
 
 import itertools
 import shutil
-from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -12,13 +11,19 @@ import torch
 from support.checkpoint_jobs import Job, loss_of, manager_of
 from support.folder_lives import (
     FULL_DISK,
+    LASTING_ERRORS,
+    ONE_ERROR,
+    RESCUED,
     Format,
     Refused,
     die_at_every_operation_after_going_back,
+    fail_at_every_operation_of_a_launch,
+    fail_at_every_operation_of_a_save,
     life_of,
     search,
 )
-from support.save_sweep import TIMEOUT, WrongCheckpoint, intercepted, put_stamp, stamp_of
+from support.lying_storage import mounted
+from support.save_sweep import TIMEOUT, WrongCheckpoint, put_stamp, run_now, stamp_of
 from test_checkpoint_sweep import stamped_tensors
 
 from lighthouse.common.ownership import OWN_FOLDER
@@ -81,8 +86,12 @@ class Launch:
         return "saved" in self._events
 
 
+def files_in(folder, is_rescued):
+    return [file for file in folder.rglob("rank-0.safetensors") if (RESCUED in str(file)) == is_rescued]
+
+
 class ScriptFolder(Format):
-    claims_at_first_save = True
+    records_at_first_save = True
     spares_named = True
 
     def __init__(self, folder, reader):
@@ -109,9 +118,12 @@ class ScriptFolder(Format):
         finally:
             launch.close()
 
-    def found(self):
+    def rescued(self):
+        return self.found(is_rescued=True).values()
+
+    def found(self, is_rescued=False):
         places = {}
-        for file in self._folder.rglob("rank-0.safetensors"):
+        for file in files_in(self._folder, is_rescued):
             try:
                 stamp = stamp_of(*stamped_tensors(file))
             except WrongCheckpoint as error:
@@ -122,8 +134,8 @@ class ScriptFolder(Format):
     def is_temporary(self, place):
         return len(Path(place).parts) > 1
 
-    def operations(self, before):
-        return intercepted(self._folder, before, ())
+    def operations(self, current):
+        return mounted(self._folder, current)
 
 
 class AutosavedLaunch(Launch):
@@ -186,16 +198,19 @@ class AutosaveFolder(Format):
             self._read[key] = launch.stamp
         return self._read[key]
 
-    def found(self):
+    def rescued(self):
+        return self.found(is_rescued=True).values()
+
+    def found(self, is_rescued=False):
         places = {}
-        for file in self._folder.rglob("rank-0.safetensors"):
+        for file in files_in(self._folder, is_rescued):
             tensors = safetensors.torch.load(file.read_bytes())
             (stamp,) = (tensor for name, tensor in tensors.items() if name.endswith("stamp"))
             places[file.parent.name] = int(stamp)
         return places
 
-    def operations(self, before):
-        return intercepted(self._folder, before, ())
+    def operations(self, current):
+        return mounted(self._folder, current)
 
 
 @pytest.fixture(autouse=True)
@@ -221,6 +236,17 @@ def test_lives(new_folder):
 @pytest.mark.long
 def test_a_death_at_every_operation_after_going_back(new_folder):
     die_at_every_operation_after_going_back(new_folder, keep=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [ONE_ERROR, LASTING_ERRORS])
+def test_an_error_at_every_operation_of_a_launch(new_folder, kind):
+    fail_at_every_operation_of_a_launch(new_folder, 2, kind)
+
+
+@pytest.mark.long
+def test_an_error_at_every_operation_of_a_save(new_folder):
+    fail_at_every_operation_of_a_save(new_folder, 2)
 
 
 def test_going_back_discards_a_save_on_leaving(new_folder):
@@ -257,14 +283,6 @@ def test_a_save_on_leaving_records_that_the_run_went_back(new_folder):
 
 @pytest.fixture
 def new_autosave(tmp_path, monkeypatch):
-    def run_now(function):
-        future = Future()
-        try:
-            future.set_result(function())
-        except OSError as error:
-            future.set_exception(error)
-        return future
-
     monkeypatch.setattr(autosave, "start_reading", run_now)  # The order of the operations is then fixed.
     monkeypatch.setattr(Removal, "run_at_exit", lambda _: None)  # No launch has finished.
     numbers = itertools.count()
