@@ -453,6 +453,7 @@ class Disk(StepObserver):
             context.warn(text)
             return
         job = job_of(context.manager)
+        job.saves.checkpoints.folder = storage_at(port.folder)
         with context.manager.busy("saving"):
             job.saves.checkpoints.await_background()  # A failed write is removed before it is repeated.
             self._await_upload(port)

@@ -121,8 +121,8 @@ class Checkpoints:
         self._backlog = Backlog(settings.busy_timeout_ms / 4000)
         self._unfinished: Call | None = None
         """The newest save, while the previous writer is still at it outside the quorum. Only rank 0 of the new one knows."""
-        self._folder: tuple[Storage, str] | None = None
-        """That of the last request that has named one."""
+        self.folder: tuple[Storage, str] | None = None
+        """That of the last request that has named one. A front end that needs it before its request may set it."""
         self._is_final = False
         """No step follows the running call."""
         self._storage_waits = 0
@@ -177,7 +177,7 @@ class Checkpoints:
         self._in_background = [
             call for call in self._in_background if call.head == self._role.head or not call.reported.is_set()
         ]
-        self._folder = request.folder or self._folder
+        self.folder = request.folder or self.folder
         if request.name != AUTOSAVE:
             self._unfinished = None
         key = self._barriers.key_of(request.name)
@@ -665,8 +665,8 @@ class Checkpoints:
 
     def _start_watch(self) -> None:
         role = self._role
-        if self._folder is not None and role.head is not None and role.holds_state and len(role.members) > 1:
-            self.watch.start(self._folder, role.head, is_final=self._is_final or role.is_leaving)
+        if self.folder is not None and role.head is not None and role.holds_state and len(role.members) > 1:
+            self.watch.start(self.folder, role.head, is_final=self._is_final or role.is_leaving)
 
     @contextlib.contextmanager
     def _needing_storage(self) -> Generator[None]:
