@@ -335,7 +335,7 @@ def test_a_job_without_a_lasting_folder_must_give_up_its_steps_by_name(call: Cal
     assert "inside a container" not in call(f"{KUBERNETES} --no-check", f"checkpointer = false\n{TITAN}")
     patched = f"{KUBERNETES} --launch.patch_trainers true"
     assert "--autosave off" in call(patched, status=2)
-    assert "kind: Job" in call(f"{patched} --fault_tolerance.autosave off")
+    assert 'kind: "Job"' in call(f"{patched} --fault_tolerance.autosave off")
 
 
 @pytest.mark.parametrize(
