@@ -21,7 +21,6 @@ from torch.utils.data import RandomSampler
 from lighthouse.common import strict_paths
 from torchft_plus.core.config.batch import BatchMode, resolve_batch
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.staging import (
     Staging,
     files_in,
@@ -30,6 +29,7 @@ from torchft_plus.core.manager.job.folders.staging import (
     remove,
 )
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage_errors import is_failure
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import ManagerError

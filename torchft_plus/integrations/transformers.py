@@ -24,7 +24,6 @@ from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.config.batch import BatchMode
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.staging import (
     Staging,
     complete_update,
@@ -33,6 +32,7 @@ from torchft_plus.core.manager.job.folders.staging import (
 )
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.job.resuming.named_start import named_start_of
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import revealing_errors
 from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.manager.settings import SettingsError

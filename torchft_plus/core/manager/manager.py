@@ -25,7 +25,6 @@ from torchft_plus.core.manager.end import process_end
 from torchft_plus.core.manager.end.rank_end import RankEnd
 from torchft_plus.core.manager.injected import faults, verify_observer
 from torchft_plus.core.manager.job import single_use
-from torchft_plus.core.manager.job.checkpoints import Save
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.ranks import GroupRanks
 from torchft_plus.core.manager.job.inherited import InheritedDifferences
@@ -33,6 +32,7 @@ from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.run_record import SavedProgress
+from torchft_plus.core.manager.job.saves.calls import Save
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import JobServices, job_of
 from torchft_plus.core.manager.job.status import RankStatus

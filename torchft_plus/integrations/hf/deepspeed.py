@@ -20,9 +20,9 @@ from torch import nn
 
 from lighthouse.common import strict_paths
 from torchft_plus.core.internals.check import Feature, require
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import StepPlan

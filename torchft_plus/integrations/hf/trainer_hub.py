@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from huggingface_hub.utils import DEFAULT_IGNORE_PATTERNS  # pyright: ignore[reportPrivateImportUsage]
 
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.staging import HIDDEN_FILES
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal

@@ -18,9 +18,9 @@ from fsspec.implementations.local import LocalFileSystem
 
 from lighthouse.common import strict_paths
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.resuming.loading import recognizing_mismatch
 from torchft_plus.core.manager.job.resuming.named_start import head_of, named_start_of
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.process.verify_orders import is_verifying, remote_refusal

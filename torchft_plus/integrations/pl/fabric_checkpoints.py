@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.checkpoints import RunningSave
 from torchft_plus.core.manager.job.folders.staging import local_path
 from torchft_plus.core.manager.job.resuming.named_start import head_of, named_start_of
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.training.outcome import ManagerError
 from torchft_plus.integrations.pl.checkpoints import PROGRESS_KEY

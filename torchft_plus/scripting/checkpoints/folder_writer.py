@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 from torchft_plus.core.device.threads import become_helper
-from torchft_plus.core.manager.job.checkpoints import RunningSave
+from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.training.outcome import ManagerError

@@ -37,7 +37,6 @@ from torchft_plus.core.manager.job.group.replica_group import ReplicaGroup
 from torchft_plus.core.manager.job.peers.barriers import Barriers, key_of_call
 from torchft_plus.core.manager.job.saves.backlog import Backlog
 from torchft_plus.core.manager.job.saves.calls import Call, Pending, Repeatable, Request, RunningSave
-from torchft_plus.core.manager.job.saves.calls import Save as Save
 from torchft_plus.core.manager.job.saves.comparison import SaveGate
 from torchft_plus.core.manager.job.saves.restore_point import RestorePoint
 from torchft_plus.core.manager.job.saves.saved_files import SavedFiles

@@ -7,7 +7,6 @@ public, so it may change in any release.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, runtime_checkable
@@ -45,8 +44,6 @@ _BID = "bid for the writer's role"
 
 class Overridable(SavingManager, Protocol):
     """The methods of the Manager that the services call, and that a user's subclass may override."""
-
-    def phase(self, name: str) -> AbstractContextManager[object]: ...
 
     def require_state_from_peers(self) -> None: ...
 
