@@ -5,7 +5,16 @@ from __future__ import annotations
 import pytest
 from step_driver import BASE, FAULT, FENCE, LATER, NEXT, TIMEOUTS, Driver
 
-from lighthouse.common.messages import Fault, Head, Hello, LinkTestInfo, Position, Progress, QuorumRequest
+from lighthouse.common.messages import (
+    MUST_RELOAD,
+    Fault,
+    Head,
+    Hello,
+    LinkTestInfo,
+    Position,
+    Progress,
+    QuorumRequest,
+)
 from torchft_plus.core.manager.protocol.control_blocks import from_head
 from torchft_plus.pb import peer_pb2 as pb
 
@@ -148,6 +157,11 @@ def test_a_retired_process_ends_once(how: str) -> None:
     did = a.retired("why", left=how == "left")
     assert did == ["fenced", "abort", how, f"log {how}"] and (how == "left" or did.of[how].status == 0)
     assert a.retired("again", left=False) == [] and a.core.ended == "why" and a.tells("ended: why")
+
+
+def test_a_process_that_is_removed_after_a_total_loss_exits_without_an_error() -> None:
+    did = Driver().retired(MUST_RELOAD, left=False)
+    assert did == ["fenced", "abort", "log fatal", "fatal"] and did.of["fatal"].status == 75
 
 
 def test_the_base_repeats_the_step_in_flight() -> None:
