@@ -1,5 +1,6 @@
 """A job that stops, or resumes between a batch and its epoch's end, gives the uninterrupted job's model. In one process."""
 
+import shutil
 from contextlib import ExitStack
 
 import accelerate
@@ -15,6 +16,8 @@ from torch.utils.data import DataLoader
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Manager
+from torchft_plus.core.data.step import StepRunner
+from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.hf import trainer_data
@@ -212,6 +215,11 @@ def with_lightning(manager, model, batch):
         fit(model, manager, "last", [ModelCheckpoint("out", save_last=True, every_n_train_steps=100)])
 
 
+class Validating(Shrinking):
+    def validation_step(self, batch):
+        self.log("validated", self(**batch)["loss"])
+
+
 class Teaching(Shrinking):
     def __init__(self):
         super().__init__()
@@ -244,6 +252,59 @@ def test_a_stop_within_a_step_saves_the_step_before(new_manager, tmp_path, train
     (tmp_path / "out").rename(tmp_path / "stopped")
     train(new_manager(), uninterrupted := kind(), batch)
     torch.testing.assert_close(resumed.state_dict(), uninterrupted.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("train", "kind", "batch", "in_training", "saved"),
+    [
+        (with_trainer, Model, "constant", True, 7),
+        (with_lightning, Teaching, "constant", True, 7),
+        (with_lightning, Validating, "constant", False, 8),
+        (with_trainer, Model, "wait", True, 7),
+        (with_lightning, Shrinking, "wait", True, 7),
+    ],
+)
+@pytest.mark.variants(ci=3)
+def test_an_exception_in_a_forward_loses_no_step(
+    new_manager, tmp_path, train, kind, batch, in_training, saved
+):
+    def fail(module, inputs, output):
+        if module.training == in_training and manager.current_step() == saved:
+            raise TypeError("a bad row")
+
+    manager = new_manager()
+    (failing := kind()).net.register_forward_hook(fail)
+    with pytest.raises(TypeError, match="a bad row"):
+        train(manager, failing, batch)
+    resumed, forwards = kind(), []
+    resumed.net.register_forward_pre_hook(lambda module, _: forwards.append(module.training))
+    train(new_manager(), resumed, batch)
+    assert sum(forwards) == STEPS - saved
+    (tmp_path / "out").rename(tmp_path / "stopped")
+    train(new_manager(), uninterrupted := kind(), batch)
+    torch.testing.assert_close(resumed.state_dict(), uninterrupted.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("train", "kind"), [(with_trainer, Model), (with_lightning, Shrinking)])
+def test_a_save_before_a_takeover_changes_nothing_and_resumes(
+    new_manager, tmp_path, monkeypatch, train, kind
+):
+    def vote(step, stock=StepRunner._vote):
+        if step.number == 7:
+            job_of(manager).parts.get(LastCopy)._save("a peer has raised", within_step=True)
+            shutil.copytree("out", "at risk")
+        return stock(step)
+
+    train(new_manager(), uninterrupted := kind(), "constant")
+    shutil.rmtree("out")
+    with monkeypatch.context() as patch:
+        patch.setattr(StepRunner, "_vote", vote)
+        train(manager := new_manager(), saving := kind(), "constant")
+    shutil.rmtree("out")
+    (tmp_path / "at risk").rename("out")
+    train(new_manager(), resumed := kind(), "constant")
+    for model in (saving, resumed):
+        torch.testing.assert_close(model.state_dict(), uninterrupted.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("is_flat", [False, True], ids=["steps", "flat"])

@@ -2,6 +2,7 @@
 
 import logging
 import shutil
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -64,8 +65,8 @@ def test_a_launch_that_never_trains_discards_nothing_and_one_that_saves_nothing_
     job.train(4, DILOCO, saving(2))
     assert step_of_launch(job, DILOCO, BACK) == 2 and step_of_launch(job, DILOCO) == 4
     group = job.build(10, DILOCO, saving(100), BACK)
-    group.after_attempt = lambda: 1 / (4 - group.state.step)
-    with pytest.raises(ZeroDivisionError):
+    group.after_attempt = lambda: group.state.step == 4 and sys.exit(1)  # Like a kill, that saves nothing.
+    with pytest.raises(SystemExit):
         group.train()
     assert step_of_launch(job, DILOCO) == 2
     shutil.rmtree(FOLDER / "step-2")
