@@ -6,10 +6,12 @@ import os
 from unittest import mock
 
 import pytest
+from support.storage_faults import fail_requests
 
 from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.core.manager.job.saves.storage import sync
 from torchft_plus.core.process.checkpoint_backup import CheckpointBackup
+from torchft_plus.integrations.common.late_writer import LateWriter
 from torchft_plus.integrations.hf import checkpoint_folder
 
 
@@ -57,3 +59,14 @@ def test_a_backup_does_not_pass_for_closed(tmp_path):
     backup.open("first")
     with raises_if_stale("stat", tmp_path / "starting/first"):
         backup.close("first")
+
+
+def test_a_late_writer_does_not_replace_a_checkpoint_whose_step_it_cannot_read(tmp_path, monkeypatch):
+    asked = tmp_path / "epoch_1"
+    asked.mkdir()
+    checkpoint_folder.write_progress(asked, {"step": 9})
+    job = mock.Mock(**{"manager.current_step.return_value": 9})
+    writer = LateWriter(job, mock.Mock(has_missed_steps=True, reads_step=False))
+    assert writer.folder_for(asked) == asked
+    fail_requests(monkeypatch, asked, "open", lambda n: True)
+    assert writer.folder_for(asked).name == "epoch_1-step-9"

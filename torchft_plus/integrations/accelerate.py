@@ -708,7 +708,7 @@ class Accelerator(_Accelerator):
             parent,
             named,
             checkpoint_folder.head_in,
-            lambda name: checkpoint_folder.step_in(Path(name)),
+            checkpoint_folder.step_if_readable,
         )
         if folder is not None:
             self._shuffle_seed.load(loaded["progress"])

@@ -708,9 +708,13 @@ class FaultTolerantMixin(HubUploads):
         step = self.state.global_step
         target = Path(self.args.output_dir, f"{_PREFIX}{step}")
         progress = self.manager.progress()
-        exists, is_own = job.services.group.from_leader(
-            lambda: [strict_paths.exists(target), checkpoint_folder.holds_progress(target, progress)]
-        )
+
+        def look() -> list[bool]:
+            with suppress(OSError):
+                return [strict_paths.exists(target), checkpoint_folder.holds_progress(target, progress)]
+            return [True, False]  # Another run's checkpoint may be there.
+
+        exists, is_own = job.services.group.from_leader(look)
         every = self.state.save_steps if self.args.save_strategy == "steps" else 0
         is_due = every > 0 and step % every == 0
         with ExitStack() as stack:

@@ -70,19 +70,25 @@ class LateWriter:
             self._note_logged_count(step)
 
     def folder_for(self, asked: Path) -> Path:
-        """Return where to save the checkpoint that the script wants in ``asked``. The same on all ranks of the group."""
+        """Return where to save the checkpoint that the script wants in ``asked``. Rank 0's answer counts."""
         step = self._job.manager.current_step()
         label = _LAST_NUMBER.search(asked.name)
         if label is None or not self._guard.has_missed_steps:
             return asked
         is_counter = self._is_named_by_counter(asked)
+        if self._guard.reads_step and not is_counter:
+            return asked
+        try:
+            earlier_step = checkpoint_folder.step_in(asked)
+        except OSError:  # The folder may hold another step.
+            return asked if int(label[0]) == step else asked.with_name(f"{asked.name}-step-{step}")
         # A script that reads the run's step may still name folders by its counter. An earlier folder of that name shows it.
-        if self._guard.reads_step and not (is_counter and checkpoint_folder.step_in(asked) == int(label[0])):
+        if self._guard.reads_step and earlier_step != int(label[0]):
             return asked
         if is_counter:
             number = str(step).zfill(len(label[0]))
             return asked.with_name(asked.name[: label.start()] + number + asked.name[label.end() :])
-        if checkpoint_folder.step_in(asked) not in (None, step):
+        if earlier_step not in (None, step):
             return asked.with_name(f"{asked.name}-step-{step}")
         return asked
 

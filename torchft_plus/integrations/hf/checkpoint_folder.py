@@ -74,9 +74,14 @@ def holds_progress(folder: Path, progress: dict[str, Any]) -> bool:
 
 
 def step_in(folder: Path) -> int | None:
-    """Return the step of the checkpoint in ``folder``, or None if there is none."""
-    with contextlib.suppress(OSError):
-        return _entry_in(folder, "step")
+    """Return the step of the checkpoint in ``folder``, or None if there is none. Raises OSError if that is unknown."""
+    return _entry_in(folder, "step")
+
+
+def step_if_readable(folder: str) -> int | None:
+    """Like ``step_in``, for a message."""
+    with contextlib.suppress(OSError, AttributeError):  # The file may hold any JSON.
+        return step_in(Path(folder))
     return None
 
 

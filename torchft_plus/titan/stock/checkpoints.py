@@ -216,12 +216,15 @@ class StockCheckpoints:
         return replaced(self._checkpointer, folder=os.path.join(self.folder, subfolder))
 
     def load(self, step: int) -> bool:
+        # Lookups are repeated on the spot. A rank that failed in one would leave the others in torch's collectives.
         with contextlib.ExitStack() as stack:
             place = self.initial_path if step == -1 and self.initial_path else self._checkpointer.folder
             stack.enter_context(revealing_errors(place, retries=True))
             # From 0.3 on, torchtitan asks fsspec about a URL.
             if (queries := sys.modules.get("torchtitan.tools.filesystem")) is not None:
                 stack.enter_context(replaced(queries, exists=_is_dir_when_known, isdir=_is_dir_when_known))
+            if (storage := getattr(self._checkpointer, "_storage", None)) is not None:
+                stack.enter_context(replaced(storage, isfile=_is_file_when_known))
             return self._load(step)
 
     def save(self, step: int, last_step: bool) -> bool:
@@ -259,6 +262,11 @@ class StockCheckpoints:
 def _is_file(location: str) -> bool:
     storage, path = storage_at(location)
     return storage.is_file(path)
+
+
+def _is_file_when_known(location: str) -> bool:
+    storage, path = storage_at(location)
+    return retried(lambda: storage.is_file(path), storage.describe(path))
 
 
 def _is_dir_when_known(location: str) -> bool:

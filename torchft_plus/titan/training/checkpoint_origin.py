@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from torch.distributed.checkpoint import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from lighthouse.common.messages import Head
-from torchft_plus.core.manager.job.saves.storage_errors import is_unknown
+from torchft_plus.core.config.urls import without_password
+from torchft_plus.core.manager.job.saves.hidden_errors import revealing_errors
+from torchft_plus.core.manager.job.saves.storage_errors import is_out_of_memory, is_unknown, retried
 from torchft_plus.titan import versions
 from torchft_plus.titan.training.checkpoint import KEY, SavedHead
 
@@ -61,7 +63,7 @@ def saved_head_in(path: str) -> SavedHead | None:
 def entry_in(path: str, key: str, template: Any) -> Any:
     """Return one entry, which has the structure of ``template``. Not a collective."""
     entries = {key: template}
-    load(entries, storage_reader=_reader(path), no_dist=True)
+    _read(path, lambda reader: load(entries, storage_reader=reader, no_dist=True))
     return entries[key]
 
 
@@ -70,19 +72,28 @@ def texts_in(path: str, keys: Iterable[str]) -> dict[str, str]:
     present = _keys(path)
     entries = {key: "" for key in keys if key in present}
     if entries:
-        load(entries, storage_reader=_reader(path), no_dist=True)
+        _read(path, lambda reader: load(entries, storage_reader=reader, no_dist=True))
     return entries
 
 
 def _keys(path: str) -> Collection[str]:
     """Return no keys if the checkpoint is damaged, or has another format than torch's. Raise if the storage fails."""
-    reader = _reader(path)
     try:
-        return reader.read_metadata().state_dict_metadata
+        return _read(path, lambda reader: reader.read_metadata().state_dict_metadata)
     except Exception as error:  # Unpickling may raise anything.
-        if is_unknown(error):
+        if is_unknown(error) or is_out_of_memory(error):
             raise
         return ()
+
+
+def _read[T](path: str, read: Callable[[FileSystemReader], T]) -> T:
+    """Repeat ``read`` while the storage fails. The other ranks may be unaware of it. Raises StorageUnavailable."""
+
+    def attempt() -> T:
+        with revealing_errors(path):
+            return read(_reader(path))
+
+    return retried(attempt, f"the checkpoint {without_password(path)}")
 
 
 def _reader(path: str) -> FileSystemReader:

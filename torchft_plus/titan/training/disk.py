@@ -35,7 +35,7 @@ from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
 from torchft_plus.core.manager.job.saves.storage import storage_at
-from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_unknown
+from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, cause_of, is_unknown, retried
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.manager.training.outcome import StepOutcome
@@ -237,6 +237,7 @@ class Disk(StepObserver):
         """Load one checkpoint. Raise ConfigError if it is intact, but does not fit this run."""
         path = _path_of(port, step, is_aside)
         self.source = path
+        _require_same_view(path)
         stateless: list[str] = []
         if OPTIMIZER not in excluded:
             stateless = self._ask_leader(partial(_stateless_in, path))
@@ -591,6 +592,17 @@ def _exchange(value: Any) -> list[Any]:
     if len(values) > 1:
         dist.all_gather_object(values, value)
     return values
+
+
+def _require_same_view(location: str) -> None:
+    """Raise OSError on all ranks if only some see the checkpoint. torchtitan would fail in the others before a collective."""
+    if dist.get_world_size() == 1:
+        return
+    storage, path = storage_at(location)
+    name = storage.describe(path)
+    view = retried(lambda: [storage.is_dir(path), storage.is_file(f"{path}/.metadata")], name)
+    if any(other != view for other in _exchange(view)):
+        raise OSError(f"only some ranks of this group see {name}")
 
 
 def _path_of(port: CheckpointPort, step: int, is_aside: bool) -> str:

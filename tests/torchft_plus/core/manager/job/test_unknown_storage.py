@@ -1,7 +1,9 @@
 """Only proof of damage selects an older checkpoint. ``support/storage_faults.py`` plays the same against each format."""
 
 import errno
+import io
 import os
+import pickle
 import subprocess
 import sys
 import threading
@@ -153,6 +155,21 @@ def test_a_collective_load_repeats_the_read_of_its_metadata(tmp_path, monkeypatc
     with revealing_errors(str(tmp_path), retries=True):
         dcp.load(state, checkpoint_id=tmp_path)
     assert state["weight"].item() == 1 and len(failed) == 2
+
+
+@pytest.mark.parametrize("name", [".metadata", "__0_0.distcp"])
+def test_garbage_that_claims_a_huge_length_is_damage(tmp_path, name):
+    def load(checkpoint):
+        with revealing_errors(str(tmp_path / checkpoint)):
+            dcp.load({"text": ""}, checkpoint_id=tmp_path / checkpoint)
+
+    for checkpoint in ("new", "old"):
+        dcp.save({"text": "saved"}, checkpoint_id=tmp_path / checkpoint)
+    garbage = (pickle.BINBYTES8 + (1 << 60).to_bytes(8, "little")).ljust(4096, b"x")
+    with pytest.raises(MemoryError):
+        pickle.load(io.BytesIO(garbage))
+    (tmp_path / "new" / name).write_bytes(garbage)
+    assert choose(load) == "old"
 
 
 @pytest.mark.parametrize("lasts", [False, True])

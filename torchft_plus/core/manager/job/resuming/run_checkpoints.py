@@ -31,7 +31,13 @@ from lighthouse.common.ownership import write_own
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.resuming.loading import MISMATCHES, damage_of
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
-from torchft_plus.core.manager.job.saves.storage_errors import is_failure, is_unknown, problem_of, retried
+from torchft_plus.core.manager.job.saves.storage_errors import (
+    StorageUnavailable,
+    is_failure,
+    is_unknown,
+    problem_of,
+    retried,
+)
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, begins_run, run_name
 from torchft_plus.core.process.typed_json import validated
@@ -66,20 +72,26 @@ class StartingGroup:
 
         failures: list[BaseException] = []
 
-        def answer() -> tuple[Any, str, bool]:
+        def answer() -> tuple[Any, str, str]:
             try:
-                return ask(), "", False
+                return ask(), "", ""
             except BaseException as error:
                 if not is_failure(error):
                     raise
                 failures.append(error)
-                return None, problem_of(error), isinstance(error, OSError) or is_unknown(error)
+                if isinstance(error, StorageUnavailable):
+                    return None, "unavailable", error.problem
+                return (
+                    None,
+                    "storage" if isinstance(error, OSError) or is_unknown(error) else "other",
+                    problem_of(error),
+                )
 
-        result, problem, is_of_storage = self.from_leader(answer)
+        result, kind, problem = self.from_leader(answer)
         if failures:
             raise failures[0]
-        if problem:
-            raise OSError(problem) if is_of_storage else StateError(f"rank 0 has failed ({problem})")
+        if kind:
+            raise {"unavailable": StorageUnavailable, "storage": OSError, "other": StateError}[kind](problem)
         return result
 
 

@@ -9,8 +9,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import pickle
+import pickletools
 import sys
 import threading
+import zipfile
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -88,7 +91,7 @@ class _Patches:
         }
         watched = {name: _watched(getattr(os.path, name), strict) for name, strict in queries.items()}
         self._undo.enter_context(replaced(os.path, **watched))
-        self._undo.enter_context(replaced(torch, load=_watched(torch.load, torch.load)))
+        self._undo.enter_context(replaced(torch, load=_watched(_checked(torch.load))))
         if (module := sys.modules.get("torch.distributed.checkpoint.filesystem")) is not None:
             reader = module.FileSystemReader
             self._undo.enter_context(replaced(reader, read_metadata=_watched_metadata(reader.read_metadata)))
@@ -146,7 +149,7 @@ def _files_at(storage: Storage, path: str) -> list[str]:
     return [file for name in storage.names(path) for file in _files_at(storage, f"{path}/{name}")]
 
 
-def _watched(stock: Callable[..., Any], strict: Callable[..., Any]) -> Callable[..., Any]:
+def _watched(stock: Callable[..., Any], strict: Callable[..., Any] | None = None) -> Callable[..., Any]:
     """Return a replacement for a function whose first argument may be a path."""
 
     @functools.wraps(stock)
@@ -154,7 +157,7 @@ def _watched(stock: Callable[..., Any], strict: Callable[..., Any]) -> Callable[
         load = _current.load
         if load is None or not (args and load.concerns(args[0])):
             return stock(*args, **kwargs)
-        return load.ask(lambda: strict(*args, **kwargs), args[0])
+        return load.ask(lambda: (strict or stock)(*args, **kwargs), args[0])
 
     return call
 
@@ -162,8 +165,40 @@ def _watched(stock: Callable[..., Any], strict: Callable[..., Any]) -> Callable[
 def _watched_metadata(stock: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(stock)  # torch looks at the signature.
     def read_metadata(reader: Any, *args: Any, **kwargs: Any) -> Any:
-        read = functools.partial(stock, reader, *args, **kwargs)
+        def read() -> Any:
+            try:
+                return stock(reader, *args, **kwargs)
+            except MemoryError:
+                with reader.fs.create_stream(reader.fs.concat_path(reader.path, ".metadata"), "rb") as file:
+                    if _is_pickle(file.read()):
+                        raise
+            raise pickle.UnpicklingError("the metadata is not a pickle")
+
         load = _current.load
-        return read() if load is None else load.ask(read, "the checkpoint's metadata")
+        return stock(reader, *args, **kwargs) if load is None else load.ask(read, "the checkpoint's metadata")
 
     return read_metadata
+
+
+def _checked(stock: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a ``torch.load`` that does not blame the memory for garbage, which may claim any length."""
+
+    @functools.wraps(stock)
+    def load(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return stock(*args, **kwargs)
+        except MemoryError:
+            if _current.load is None or not args or zipfile.is_zipfile(args[0]):
+                raise
+        raise pickle.UnpicklingError("the data is not in torch's format")
+
+    return load
+
+
+def _is_pickle(data: bytes) -> bool:
+    try:
+        for _ in pickletools.genops(data):
+            pass
+    except ValueError:
+        return False
+    return True

@@ -42,6 +42,7 @@ class StorageUnavailable(OSError):
             f"the storage keeps failing, so the run can neither resume nor start over: {problem}. No checkpoint was"
             " discarded. Start the run again when the storage answers"
         )
+        self.problem = problem
 
 
 class OtherRankFailed(OSError):
@@ -96,8 +97,8 @@ def retried[T](ask: Callable[[], T], subject: str) -> T:
     while True:
         try:
             return ask()
-        except Exception as error:
-            if isinstance(error, StorageUnavailable) or not is_unknown(error):
+        except BaseException as error:
+            if isinstance(error, StorageUnavailable) or not is_failure(error) or not is_unknown(error):
                 raise
             problem = f"{subject} cannot be read ({cause_of(error)})"
             if (pause_s := next(remaining, None)) is None:
