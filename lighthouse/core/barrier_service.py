@@ -325,6 +325,8 @@ class BarrierService:
         at_head = self._by_head.get(replace(head, digest=LEAVING)) or self._by_head.get(head)
         writer = None if at_head is None or at_head.writer == name else at_head.reports.get(at_head.writer)
         is_written = writer is not None and bool(writer.written) and not _is_saving(writer)
+        # The writer may yet fail a further save, so a brief stall must not end the others.
+        is_written &= report.barriers >= self._timeouts.timeout_ms
         is_relieved = self._storage.relieves(name, head, report.barriers, now_ms)
         return BarrierAction.RELIEVED if is_relieved or is_written else BarrierAction.CONTINUE
 

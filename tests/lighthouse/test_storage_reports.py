@@ -48,7 +48,8 @@ def test_two_groups_with_one_silent_rank_each_do_not_relieve_each_other():
 def test_a_save_that_the_writer_has_completed_relieves_only_the_others(head):
     groups = Groups(head)
     assert groups.save("a").verdict is BarrierAction.WRITE
-    assert not tell(groups, "b", STORAGE_SILENT, 5_000)
+    assert not tell(groups, "b", STORAGE_SILENT, 60_000)
     groups.save("a", written=SAVE)
-    assert tell(groups, "b", STORAGE_SILENT, 5_000) and not tell(groups, "a", STORAGE_SILENT, 5_000)
+    assert not tell(groups, "b", STORAGE_SILENT, 5_000)
+    assert tell(groups, "b", STORAGE_SILENT, 60_000) and not tell(groups, "a", STORAGE_SILENT, 60_000)
     assert groups.save("b").verdict is BarrierAction.CONTINUE

@@ -4,7 +4,7 @@ A front end only writes its own format, in a function or block that ``Checkpoint
 
 After the last step, the other groups wait for the writer. Before that they continue, and keep the save's ``RestorePoint``. If the
 next step commits without the writer, the new one writes what is missing, before it applies that step's update.
-A writer whose save fails, is skipped or is overdue gives up its role, and the next one makes up for the save.
+A writer whose save fails or is overdue, or whose storage is silent, gives up its role, and the next one makes up for the save.
 
 A save passes through these methods of ``Checkpoints``:
 
@@ -23,6 +23,7 @@ import sys
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -47,7 +48,7 @@ from torchft_plus.core.manager.job.saves.storage_errors import (
     is_collective_error,
     is_storage_error,
 )
-from torchft_plus.core.manager.job.saves.storage_watch import Stakes, StorageWatch
+from torchft_plus.core.manager.job.saves.storage_watch import Stakes, StorageWatch, ping
 from torchft_plus.core.manager.job.saves.writer import Writer
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.settings import Settings
@@ -338,6 +339,8 @@ class Checkpoints:
 
     def _wait_for_storage(self, request: Request) -> bool:
         """Return whether a periodic save goes ahead, the same on all ranks. That of a leaving group always does."""
+        if self._backlog.is_writing and request.folder is not None:
+            self._backlog.ping(partial(ping, *request.folder))
         # The wait is bounded, and the stock job has it too. So the other groups wait, and this one keeps its place.
         with self._writer.phase("waiting for the storage"):
             is_free = self._backlog.wait(request.probe if self._settings.group_rank == 0 else None)
@@ -347,9 +350,12 @@ class Checkpoints:
     def _skip(self, call: Call) -> RunningSave:
         logger.warning("step %d: %s", self._step(call), _SKIPPED)
         self._emit("not_saved", call, text=_SKIPPED)
-        # Behind a write that may only be slow, the next save is due soon enough.
-        is_behind_write = any(not earlier.reported.is_set() for earlier in self._in_background)
-        self._role.save_failed(call.head.step, is_owed=not is_behind_write)
+        # If the storage is only slow, a second writer would take bandwidth from the first.
+        is_writing, is_silent = zip(
+            *self._group.exchange([self._backlog.is_writing, self._backlog.is_silent]), strict=True
+        )
+        if any(is_silent) or not any(is_writing):
+            self._role.save_failed(call.head.step, is_owed=_is_owed(call.request))
         save = self._save_without_writing()
         save.skipped = True
         return save
@@ -681,6 +687,7 @@ class Checkpoints:
         return Stakes(
             holds_up=self._storage_waits > 0 or role.is_leaving or (self._is_final and role.is_writer_group),
             can_take_over=self._settings.group_rank == 0 and role.holds_state and not has_failed,
+            is_writing=self._backlog.is_writing,
         )
 
     # --- marks and events -----------------------------------------------------------------------------------

@@ -148,6 +148,19 @@ def test_an_owner_that_was_only_hidden_keeps_the_folder(folder, cache_shows, sec
     assert newcomer.is_ousted and all(group.check() for group in owners)
 
 
+def test_an_old_stall_does_not_cost_a_hidden_owner_the_folder(folder):
+    first, _ = folder.launch(holder("first", since_s=1))
+    folder.sleep(50)
+    for _ in range(70):
+        folder.sleep(10)
+    cached = Cached(folder.storage)
+    newcomer, _ = folder.launch(holder("second", since_s=2), cached)
+    for _ in range(60):
+        cached.expire()
+        folder.sleep(0.5)
+    assert newcomer.is_ousted and first.check()
+
+
 def test_a_paused_owner_does_not_trust_its_cache_when_it_wakes(folder):
     cached = Cached(folder.storage)
     cached.lists_after_writes = True

@@ -39,6 +39,7 @@ def train_and_save(manager, due, write, steps=12, **options):
     ("fault", "due", "written"),
     [
         ("a write hangs", range(2, 13, 2), [6, 8, 10, 12]),
+        ("a write is slow", range(2, 13, 2), []),
         ("a write is overdue", [2], [7]),
         ("the probe hangs", [2], [6]),
         ("a write fails", [2], [6]),
@@ -46,12 +47,15 @@ def train_and_save(manager, due, write, steps=12, **options):
         ("the state cannot be saved", [2], []),
     ],
 )
-def test_the_other_group_writes_soon_whatever_the_interval(two_groups, monkeypatch, fault, due, written):
+def test_the_other_group_writes_soon_whatever_the_interval(
+    two_groups, tmp_path, monkeypatch, fault, due, written
+):
     monkeypatch.setattr(backlog, "EARLIER_WRITE_S", 0.1)
     if fault == "a write is overdue":
         monkeypatch.setattr(backlog, "_OVERDUE_AFTER", 0)
         monkeypatch.setattr(ReplicaGroup, "timeout_s", 0)
-    recovers = threading.Event()
+    hanging = Hanging()
+    recovers = hanging.ends
 
     def script(manager, index):
         steps = []
@@ -70,7 +74,8 @@ def test_the_other_group_writes_soon_whatever_the_interval(two_groups, monkeypat
                     hung.set_exception(FULL)
 
         probe = recovers.wait if (index, fault) == (0, "the probe hangs") else None
-        train_and_save(manager, due, write, periodic=True, probe=probe)
+        storage = hanging if (index, fault) == (0, "a write hangs") else LocalStorage()
+        train_and_save(manager, due, write, periodic=True, probe=probe, folder=(storage, str(tmp_path)))
         recovers.set()
         hung.cancel()
         manager.shutdown()
@@ -122,7 +127,11 @@ def watch(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("occasion", ["the last step", "a stop", "a stop during its background write"])
-def test_a_final_save_moves_on_from_a_writer_whose_storage_hangs(two_groups, tmp_path, watch, occasion):
+def test_a_final_save_moves_on_from_a_writer_whose_storage_hangs(
+    two_groups, tmp_path, watch, monkeypatch, occasion
+):
+    if "background" in occasion:
+        monkeypatch.setattr(ReplicaGroup, "timeout_s", 0.5)
     endings, hanging = watch
     written = []
 
@@ -157,6 +166,26 @@ def test_a_final_save_moves_on_from_a_writer_whose_storage_hangs(two_groups, tmp
     assert written == [1]
     assert len(endings) == 1 and f"{tmp_path} has not answered on this host" in endings[0]
     assert endings[0] in [event["reason"] for event in events(tmp_path, "fatal")]
+
+
+def test_a_stop_waits_for_a_background_write_behind_which_requests_queue(two_groups, tmp_path, watch):
+    endings, queued = watch
+
+    def script(manager, index):
+        def upload(save):
+            save.background = Future()
+            threading.Timer(1.5, lambda: queued.ends.set() or save.background.set_result(None)).start()
+
+        train(manager)
+        job = job_of(manager)
+        job.saves.run("", upload, folder=(LocalStorage() if index else queued, str(tmp_path)))
+        assert job.peers.barrier_with_leavers(True)
+        job.saves.checkpoints.await_background()
+        if job.saves.checkpoints.must_repeat("", 2):
+            job.saves.run("", lambda save: None)
+
+    two_groups(script)
+    assert [event["process"] for event in events(tmp_path, "saved")] == ["replica_0.0"] and not endings
 
 
 @pytest.mark.parametrize("storage", ["hangs in both groups", "only takes long to write"])

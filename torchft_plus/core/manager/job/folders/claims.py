@@ -6,12 +6,13 @@ observer has seen it change, or its holder has answered over the network. It is 
 then looks again. If two live launches have claimed the folder, the one that did so first keeps it.
 
 A launch that takes the folder from a silent owner begins a new *generation*. The folder remembers that, so an owner that
-was paused learns that it is superseded, even after its successor has ended. An owner that has never missed a heartbeat was
+was paused learns that it is superseded, even after its successor has ended. An owner that has not been silent lately was
 only hidden by a cache. It has the newer state, so it joins its rival's generation and keeps the folder.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -19,6 +20,8 @@ from enum import Enum, auto
 from torchft_plus.core.process import deadlines
 
 FIRST_GENERATION = 1
+_LONGEST_CACHE_S = 600.0
+"""The wait for a takeover to show, after an owner has been silent. Then it forgets that silence."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +129,8 @@ class Claimant:
         self._rivals: dict[str, _Rival] = {}
         self._claimed_at_s = 0.0
         self._written_at_s = 0.0
-        self._has_been_silent = False
-        """It has once not written for so long that another launch was right to take the folder."""
+        self._silent_at_s = -math.inf
+        """When it had last not written for so long that another launch was right to take the folder."""
 
     @property
     def rivals(self) -> dict[str, ClaimHolder]:
@@ -205,7 +208,8 @@ class Claimant:
         self._notice_own_silence(now_s)
         generations = [rival.claim.generation for rival in self._rivals.values()]
         outranks_all = all(self.holder.outranks(rival) for rival in self.rivals.values())
-        if self._rivals and outranks_all and not self._has_been_silent:
+        has_been_silent = now_s - self._silent_at_s < _LONGEST_CACHE_S
+        if self._rivals and outranks_all and not has_been_silent:
             # Within one generation, the launch that is outranked gives way.
             self.generation = max(self.generation, last_generation, *generations)
         winner = next((rival.claim.holder for rival in self._rivals.values() if self._loses_to(rival)), None)
@@ -222,7 +226,8 @@ class Claimant:
         return rival.is_alive and rival.claim.holder.outranks(self.holder)
 
     def _notice_own_silence(self, now_s: float) -> None:
-        self._has_been_silent |= now_s - self._written_at_s >= deadlines.SILENT_OWNER_S
+        if now_s - self._written_at_s >= deadlines.SILENT_OWNER_S:
+            self._silent_at_s = now_s
 
     def _claim(self, generation: int, now_s: float) -> None:
         self.status = ClaimStatus.CLAIMING

@@ -44,6 +44,8 @@ class Backlog:
         """When the last write will have taken twice the usual time."""
         self._running_since_s = math.inf
         """When the last write began, until it ends or is found overdue."""
+        self._ping: Future[Any] | None = None
+        self._pinged_at_s = 0.0
         self._durations_s = deque[float](maxlen=_KEPT_DURATIONS)
         """Those of the last successful writes, whose threads append to it."""
 
@@ -61,6 +63,23 @@ class Backlog:
         self._running_since_s = began_s
         self._expected_by_s = began_s + 2 * median_low(self._durations_s.copy() or [0.0])
         write.add_done_callback(learn)
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write is running, and has not been found overdue."""
+        return self._running_since_s < math.inf
+
+    def ping(self, request: Callable[[], object]) -> None:
+        """Start a small ``request``, unless the last one is unanswered. It tells a slow write from one that hangs."""
+        if self._ping is None or self._ping.done():
+            self._pinged_at_s = time.monotonic()
+            self._ping = start_reading(request)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the last ``ping`` has been unanswered for as long as a write is waited for."""
+        is_unanswered = self._ping is not None and not self._ping.done()
+        return is_unanswered and time.monotonic() - self._pinged_at_s >= EARLIER_WRITE_S
 
     def has_become_overdue(self, least_s: float) -> bool:
         """Return True once for a write that has taken much longer than usual, and at least ``least_s``. Does not wait."""

@@ -27,8 +27,8 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import deadlines
 
 _NEVER_ANSWERED_S = 5.0
-"""The wait for the storage's first answer in a final save, which may have only a short grace period. Later requests queue
-behind the save's own, and get ``timeout_ms``. Then the rank exits, if another group's storage answers.
+"""The wait for the storage's first answer in a final save, which may have only a short grace period. Requests that may queue
+behind a write get ``timeout_ms``. Then the rank exits, if another group's storage answers.
 """
 _POLL_S = 1.0
 _PINGS_EVERY_S = 2.0
@@ -44,6 +44,8 @@ class Stakes:
     """The rank cannot go on without its storage, or the other groups wait for its save."""
     can_take_over: bool
     """It is rank 0 of a group that has not failed a save of this head."""
+    is_writing: bool
+    """A write of this rank is running in the background, and is not overdue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +56,13 @@ class _Watched:
     is_final: bool
 
 
+def ping(storage: Storage, root: str) -> None:
+    """Make one round trip to the storage. No cache has the answer for a new name."""
+    storage.is_file(f"{root}/.{uuid.uuid4().hex}")
+
+
 class StorageWatch:
-    """Asks the storage for a file that does not exist, on a thread, from a save's request until the next commit.
+    """Pings the storage on a thread, from a save's request until the next commit.
 
     Args:
         settings, events: this rank's.
@@ -106,7 +113,8 @@ class StorageWatch:
         with contextlib.closing(BarrierClient(self._settings)) as link, contextlib.suppress(RuntimeError):
             is_first = True
             while not is_over.is_set():
-                patience_s = _NEVER_ANSWERED_S if is_first and watched.is_final else self._timeout_s()
+                is_ahead_of_writes = is_first and watched.is_final and not self._stakes().is_writing
+                patience_s = _NEVER_ANSWERED_S if is_ahead_of_writes else self._timeout_s()
                 took_s = self._ping(watched, patience_s, link, is_over)
                 # Most saves are over before the second request, and then need no connection.
                 if not (is_first or is_over.is_set()) and took_s < math.inf and self._stakes().can_take_over:
@@ -124,8 +132,7 @@ class StorageWatch:
         if not (stakes.holds_up or stakes.can_take_over):
             return math.inf
         began_s = time.monotonic()
-        # No cache has the answer for a new name.
-        answer = start_reading(partial(watched.storage.is_file, f"{watched.root}/.{uuid.uuid4().hex}"))
+        answer = start_reading(partial(ping, watched.storage, watched.root))
         silent_s = 0.0
         while not ends_within(answer, _POLL_S):
             silent_s += _POLL_S
