@@ -6,7 +6,6 @@ A set of files gets its mark last, and loses it first. A front end says only whe
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -62,27 +61,37 @@ class Replacement:
         usual: list[str] = []
         aside: list[str] = []
 
-        def look() -> dict[str, bool]:
-            listings = {
-                folder: self.storage.names(folder) for folder in {self.usual.folder, self.aside.folder}
-            }
-            usual.extend(self.usual.among(listings[self.usual.folder]))
-            aside.extend(self.aside.among(listings[self.aside.folder]))
-            is_complete = self.usual.mark in usual
-            is_copied = is_complete and self.aside.mark in aside and self._are_one_save()
-            return {"complete": is_complete, "copied": is_copied, "used": bool(usual), "aside": bool(aside)}
+        def look(renews: bool = False) -> dict[str, bool]:
+            listings: dict[str, list[str]] = {}
+            for folder in dict.fromkeys([self.usual.folder, self.aside.folder]):
+                if renews:
+                    self.storage.renew(folder)
+                listings[folder] = self.storage.names(folder)
+            usual[:] = self.usual.among(listings[self.usual.folder])
+            aside[:] = self.aside.among(listings[self.aside.folder])
+            return {"complete": self.usual.mark in usual, "used": bool(usual), "aside": bool(aside)}
+
+        def is_copied() -> bool:
+            with self.storage.opened(self.usual.path(self.usual.mark)):  # It raises if the listing was stale.
+                return self.aside.mark in aside and self._are_one_save()
 
         def copy() -> None:
-            with contextlib.suppress(
-                FileNotFoundError
-            ):  # Another group is replacing it too, and has set it aside.
+            try:
                 self._duplicate(usual, self.usual, self.aside)
+            except FileNotFoundError:
+                if not self.has(self.aside):  # Otherwise another group is replacing it too.
+                    raise
 
         ranks = on_all_ranks(look)
+        is_one_rename = len(ranks) == 1 and self.usual.others is None
+        if not is_one_rename and any(rank["used"] for rank in ranks):
+            ranks = on_all_ranks(
+                lambda: look(renews=True)
+            )  # What a cache remembers must not decide a removal.
         has_aside = any(rank["aside"] for rank in ranks)
-        if len(ranks) == 1 and self.usual.others is None:
+        if is_one_rename:
             return has_aside
-        if all(rank["complete"] for rank in ranks) and not all(rank["copied"] for rank in ranks):
+        if all(rank["complete"] for rank in ranks) and not (has_aside and all(on_all_ranks(is_copied))):
             if has_aside:  # These are from a yet earlier save.
                 on_all_ranks(lambda: self._remove(aside, self.aside))
             on_all_ranks(copy)
