@@ -45,7 +45,7 @@ def main() -> None:
     for mode in options["modes"]:
         steps_s, began_s = [], time.monotonic()
         if mode != "none":
-            manager.save_checkpoint(options["folder"], background=mode == "background")
+            manager.save_checkpoint(options["folder"], keep=2, background=mode == "background")
         for _ in range(options["window"]):
             optimizer.zero_grad()
             time.sleep(options["step_s"])

@@ -1,13 +1,16 @@
 """A trainer never ends with the only copy of its steps, with or without a checkpointer, and then continues as the stock job."""
 
+from enum import Enum
 from pathlib import Path
 
 import pytest
+import torch
 from in_process import CONSTANT, DILOCO, ELASTIC, EMA, STOCK, micro_batches, saved_steps, saving, sigterm
 
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.titan.training import unfinished
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
 
@@ -52,7 +55,27 @@ def test_a_job_with_other_settings_starts_anew_and_keeps_the_others_save(job):
     assert first_step(other) == 1 and left_steps() == [2]
     (folder,) = Path("dump").absolute().glob("unfinished-*")
     assert any(str(folder) in one["text"] for one in other.events("warning"))
-    assert first_step(job.train(4, "--optim.max_norm=0.5", saving(9, folder))) == 3
+    folder.rename("dump/checkpoint")
+    assert first_step(job.train(4, "--optim.max_norm=0.5", saving(9))) == 3
+
+
+def test_the_digest_tells_types_choices_and_closures_apart():
+    def scaled(factor):
+        return lambda value: value * factor
+
+    values = [torch.float16, torch.bfloat16, *Enum("Kind", "a b"), scaled(1), scaled(2), Path("a"), Path("b")]
+    assert len({repr(unfinished._plain(value)) for value in values}) == len(values)
+    assert unfinished._plain([scaled(1), object()]) == unfinished._plain([scaled(1), object()])
+
+
+def test_a_logger_that_fails_after_the_update_loses_no_step(job):
+    stock = job.train(4, STOCK, EMA)
+    group = job.build(4, EMA)
+    group.trainer.metrics_processor.should_log = lambda step: step == 2
+    group.trainer.metrics_processor.log = lambda *_, **__: bad_row(group)
+    with pytest.raises(TypeError):
+        group.train()
+    assert left_steps() == [2] and job.train(4, EMA).state == stock.state
 
 
 def test_checkpointer_false_opts_out(job):

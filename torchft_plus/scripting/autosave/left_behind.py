@@ -14,6 +14,8 @@ from lighthouse.common import ownership, strict_paths
 from lighthouse.server.storage import StorageError, state_folder
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.compared.results import Results
+from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
 
 
@@ -30,10 +32,7 @@ class LeftBehind:
             folder = os.readlink(self._link())
         except (OSError, StorageError):
             return ""  # The run that could not store the link has said what to do.
-        try:
-            return folder if _has_record(folder) else ""
-        except OSError:
-            return folder  # The ranks try again, and never start over for an error.
+        return folder if _may_have_record(folder) else ""
 
     def continuing(self, folder: str) -> RunFile:
         """Return the run with ``folder`` as its autosave."""
@@ -42,9 +41,9 @@ class LeftBehind:
     def remember(self, folder: str) -> list[str]:
         """Link to the default folder of an unfinished run, if it has anything. Return lines for the console."""
         advice = f"add --autosave {folder}"
+        if not _may_have_record(folder):
+            return []
         try:
-            if not _has_record(folder):
-                return []
             link = self._link()
             link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             ownership.remove_own(link, within=link.parent)
@@ -59,5 +58,7 @@ class LeftBehind:
         return state_folder() / "unfinished" / self._key
 
 
-def _has_record(folder: str) -> bool:
-    return strict_paths.is_file(f"{folder}/{SUBFOLDER}/{RECORD}")
+def _may_have_record(folder: str) -> bool:
+    """Storage that fails or hangs is left to the ranks, which try again and never start over for that."""
+    look = start_reading(lambda: strict_paths.is_file(f"{folder}/{SUBFOLDER}/{RECORD}"))
+    return not ends_within(look, deadlines.LISTING_S) or look.exception() is not None or look.result()

@@ -102,8 +102,10 @@ class ScriptCheckpoints(StepObserver):
         self._claims = Claims(job.settings)
         self._searched: RankFolder | None = None
         """The folder in which the script looks for its newest checkpoint."""
-        self._is_read_only = False
-        """Whether the script has declared that it only reads that folder."""
+        self._writable: RankFolder | None = None
+        """The last such folder that the script has not declared read-only."""
+        self._at_risk: list[tuple[RankFolder, int]] = []
+        """The places and steps of this process's saves that training has outlasted."""
         self._has_left_to_peers = False
         """Whether that folder has failed, so that the state comes from the other groups."""
         self._orders: dict[str, _Order] = {}
@@ -160,8 +162,8 @@ class ScriptCheckpoints(StepObserver):
 
     def first_start(self) -> None:
         """Claim the folder that training resumes from. A job that takes no step, as an evaluation, never gets here."""
-        if self._searched is not None and not self._is_read_only:
-            self._claims.before_training(self._searched, waits=not self._has_left_to_peers)
+        if self._writable is not None:
+            self._claims.before_training(self._writable, waits=not self._has_left_to_peers)
         # The script has shown its intent, even if that save is never due.
         for order in self._without_step.values():
             if self._resumes_from(order.folder):
@@ -201,7 +203,7 @@ class ScriptCheckpoints(StepObserver):
     def _place_for_last_state(self) -> RankFolder | None:
         """Return the folder that the script resumes from, or else the only one that it saves in."""
         only_order = next(iter(self._orders.values())) if len(self._orders) == 1 else None
-        return self._searched or (None if only_order is None else only_order.folder)
+        return self._writable or (None if only_order is None else only_order.folder)
 
     def has_place_to_save(self) -> bool:
         return self._place_for_last_state() is not None
@@ -231,6 +233,12 @@ class ScriptCheckpoints(StepObserver):
             self._list_as_own(place)
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
+            if not self._job.status.has_ended:
+                self._at_risk.append((place, self._head_of(save).step))
+            if folder is not self._searched:
+                self._job.events.warn(
+                    f"step {self._head_of(save).step} is saved: to continue from it, pass {folder.name} to load_checkpoint"
+                )
 
         self._job.saves.run(
             folder.name, write, every_group=every_group, automatic=True, folder=(folder.storage, folder.root)
@@ -253,6 +261,9 @@ class ScriptCheckpoints(StepObserver):
         self._closed = True
         job = self._job
         has_finished = wait and not (job.status.has_ended or job.end.is_unwinding)
+        if has_finished and self._at_risk and self._at_risk[-1][1] < job.status.head.step:
+            # A later script would resume from it.
+            self._remove_unrequested([place for place, _ in self._at_risk if place in self._unrequested])
         is_last = job.writer.role.holds_state and (has_finished or job.writer.role.is_leaving)
         self._writer.when_idle(partial(self._claims.release, whole_launch=is_last))
 
@@ -418,7 +429,6 @@ class ScriptCheckpoints(StepObserver):
         place = RankFolder(folder, job.settings.group_rank)
         if job.writer.is_writer_group:
             job.peers.report_presence()  # The barrier service can then tell a pause from a death, even before the first save.
-        self._is_read_only = read_only
         search = Search(job, place, register)
 
         def probe() -> bool:
@@ -439,6 +449,7 @@ class ScriptCheckpoints(StepObserver):
             self._is_first = False
             self._has_left_to_peers = True
             self._searched = None if search.is_named else place
+            self._writable = self._writable if read_only else self._searched
             job.resuming.run_checkpoints.forget_named()
             if search.is_named:
                 self._share_rollback()
@@ -447,6 +458,7 @@ class ScriptCheckpoints(StepObserver):
             return choice is FromPeers.UNREAD
         found = choice.found
         self._searched = None if search.is_named or choice.is_replacement else place
+        self._writable = self._writable if read_only else self._searched
         if self._searched is not None:
             job.resuming.run_checkpoints.forget_named()
         self._report_unfinished(search.unfinished, 0 if found is None else found.head.step)

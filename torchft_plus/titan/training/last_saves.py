@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
+from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.titan.training import unfinished
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context
@@ -53,10 +54,9 @@ class LastSaves(StepObserver):
             self._add_checkpointer()
             text = f"the same job has ended unfinished before, and continues: remove {name} to start over"
         elif found:
-            table = self._context.plugin.checkpoint_table
             text = (
                 f"a job with other settings has left its last step in {without_password(found[0])}, and this one starts"
-                f" anew. To continue from there, enable checkpoints with that as {table}.folder"
+                " anew. To continue from there, enable checkpoints and move the newest step-N into their folder"
             )
         else:
             return
@@ -70,6 +70,7 @@ class LastSaves(StepObserver):
         port = self._port
         steps = port.completed_steps
         tokens = port.tokens
+        reshard_all()  # An interrupted forward leaves gathered parameters, which the optimizers do not know.
         try:
             if within_step:
                 port.tokens = self.committed_tokens
@@ -90,10 +91,12 @@ class LastSaves(StepObserver):
         if self._folder and self._port.checkpoints is None:
             self._checkpoints.use(self._port.add_checkpointer(self._folder))
 
-    def tidy(self, has_finished: bool) -> None:
-        """Close the added checkpointer, and remove what a finished job no longer needs. Call after the folder's release."""
+    def release_folder(self, has_finished: bool) -> None:
+        """Give up the checkpoint folder, and remove what a finished job without a checkpointer no longer needs."""
+        removes = bool(self._folder) and has_finished and dist.get_rank() == 0 and self._disk.may_remove()
+        self._disk.release_folder(has_finished)
         if not self._folder:
             return
         self._port.close_added_checkpointer()
-        if has_finished and dist.get_rank() == 0:
+        if removes:
             unfinished.remove(self._folder, self._context.plugin.fault_tolerance.timeout_ms / 1000)

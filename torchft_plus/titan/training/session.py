@@ -139,6 +139,8 @@ class Session:
         # Changed during training.
         self._timeouts_lowered = False
         """Set for good by the first step that counts after this process has run a forward."""
+        self._has_updated = False
+        """Whether the running step has stepped its schedulers. After that, the stock trainer only logs."""
         self._has_finished = False
         """Whether training has reached its last step, as opposed to leaving or failing."""
 
@@ -566,6 +568,7 @@ class Session:
                 " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
             )
         is_out_of_data = False
+        self._has_updated = False
         self._last_saves.committed_tokens = self.port.tokens
         try:
             self.trainer_step.run()
@@ -575,7 +578,7 @@ class Session:
             self._save_before_leaving(left)
             raise
         except Exception as error:
-            self.raised(error, has_whole_update=False)
+            self.raised(error, has_whole_update=self._has_updated and self.port.is_stock)
             raise
         if is_out_of_data:  # Not in the handler, because the state is not digested during an exception.
             self._end_out_of_data()
@@ -598,6 +601,7 @@ class Session:
     def step_schedulers(self, step: Callable[[], object]) -> None:
         """Call the schedulers' ``step`` if the step was applied. With DiLoCo or LocalSGD, also run a sync that is due."""
         self._mode.step_schedulers(step)
+        self._has_updated = True
 
     def values_to_log(self, own_loss: float) -> dict[str, float] | None:
         """Return the run's losses and the fault tolerance metrics, or None if this step must not be logged."""
@@ -732,8 +736,7 @@ class Session:
         elif self.context.joined is not None:
             self.raised(sys.exception())
             self.manager.shutdown()
-        self._disk.release_folder(self._has_finished)
-        self._last_saves.tidy(self._has_finished)
+        self._last_saves.release_folder(self._has_finished)
         self._mode.close()
         self.reader.stop()
         if not surviving_rank.is_unwinding():

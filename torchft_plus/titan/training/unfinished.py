@@ -9,9 +9,14 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
+import re
 from collections.abc import Mapping
+from enum import Enum
 from functools import partial
+from types import FunctionType
 from typing import Any
+
+import torch
 
 from lighthouse.common import ownership
 from torchft_plus.core.config.urls import protocol_problem, without_password
@@ -61,8 +66,8 @@ def _plain(value: Any, depth: int = 0) -> object:
     if isinstance(value, str | os.PathLike):
         job_id = os.environ.get("SLURM_JOB_ID", "")
         return os.fspath(value).replace(job_id, "") if len(job_id) > 3 else os.fspath(value)
-    if value is None or isinstance(value, int | float):
-        return value
+    if value is None or isinstance(value, int | float | bytes | Enum | torch.dtype | re.Pattern | range):
+        return repr(value)
     kind = getattr(value, "__qualname__", type(value).__qualname__)
     if depth > _MAX_DEPTH or isinstance(value, type):
         return kind
@@ -72,6 +77,12 @@ def _plain(value: Any, depth: int = 0) -> object:
         )
     if isinstance(value, partial):
         return inner([value.func, value.args, value.keywords])
+    if isinstance(value, FunctionType):
+        cells = [cell.cell_contents for cell in value.__closure__ or () if " empty" not in repr(cell)]
+        # What a function refers to may be any large or circular structure, so little of it counts.
+        held = _plain([value.__defaults__, value.__kwdefaults__, cells], max(depth + 1, _MAX_DEPTH - 4))
+        constants = [one for one in value.__code__.co_consts if isinstance(one, int | float)]
+        return value.__module__, kind, constants, held
     if isinstance(value, Mapping | set | frozenset):
         return sorted(repr(inner(item)) for item in (value.items() if isinstance(value, Mapping) else value))
     return list(map(inner, value)) if isinstance(value, list | tuple) else kind

@@ -256,7 +256,7 @@ def supervise(
         status = outcome.summary.exit_code
         differences = outcome.summary.unaccepted if status == ExitCode.MODEL_DIFFERS else ()
         lines = clean_up(run_file, folders, status == ExitCode.GOOD, differences)
-        is_unfinished = status != ExitCode.GOOD and not differences
+        is_unfinished = (not outcome.summary.finished or status == ExitCode.NOT_SAVED) and not differences
         if left_behind is not None and is_unfinished and not folders[0].fields.get("named"):
             lines += left_behind.remember(folders[0].text("folder"))
         for line in lines:

@@ -135,7 +135,8 @@ def test_a_wrong_folder_raises_only_in_the_first_save(tmp_path, events):
     with lone_job() as job:
         job.train(2, tmp_path / "right")
         assert job.train(5, tmp_path / "file" / "checkpoints") == plain_weights(5)
-    assert [event["step"] for event in events("not_saved")] == [2, 4]
+    # The exception ends the first job's only group, which therefore tries once more.
+    assert [event["step"] for event in events("not_saved")] == [2, 2, 4]
 
 
 @pytest.mark.variants(ci=1)

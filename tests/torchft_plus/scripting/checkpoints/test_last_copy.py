@@ -145,6 +145,20 @@ def test_the_last_holder_saves_before_it_takes_over_only_if_that_work_has_raised
         for thread in threads:
             thread.join(100)
     assert found == [[], saved]
+    assert not left_steps(tmp_path), "the run has finished"
+
+
+def test_a_branch_saves_in_its_own_folder(tmp_path):
+    with lone_job() as job:
+        job.train(2, tmp_path / "base")
+    with pytest.raises(TypeError), lone_job() as job:
+        assert not job.manager.load_checkpoint(tmp_path / "own")
+        assert job.manager.load_checkpoint(tmp_path / "base", read_only=True)
+        job.train(3)
+        fail_in_forward(job)
+    assert (left_steps(tmp_path / "base"), left_steps(tmp_path / "own")) == ([], [3])
+    with lone_job() as job:
+        assert job.manager.load_checkpoint(tmp_path / "own") and job.train(5) == plain_weights(5)
 
 
 def test_the_counts_that_decide():

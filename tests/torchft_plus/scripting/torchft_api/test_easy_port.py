@@ -160,9 +160,10 @@ def test_a_job_resumes_within_an_epoch_bit_for_bit(tmp_path):
         whole = Job(manager)
         assert not manager.load_checkpoint(tmp_path / "none")
         whole.run(
-            whole.loader.epochs(3), lambda: manager.current_step() <= 4 and manager.save_checkpoint(tmp_path)
+            whole.loader.epochs(3),
+            lambda: manager.current_step() <= 4 and manager.save_checkpoint(tmp_path, keep=2),
         )
-    assert sorted(path.name.split("-")[1] for path in tmp_path.iterdir()) == ["3", "4"]
+    assert sorted(path.name.split("-")[1] for path in tmp_path.glob("step-*")) == ["3", "4"]
     (file,) = tmp_path.glob("step-4-*/*")
     assert load_file(file)["model/0.weight"].shape == (8, 4)
     (tmp_path / f"step-5-{2**62}").mkdir()  # Its writer was killed.

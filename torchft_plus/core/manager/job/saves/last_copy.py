@@ -123,11 +123,12 @@ class LastCopy(StepObserver):
             return
         try:
             answer = self._ask(RAISED)
-            if not self._can_save() or self._is_relieved(answer):
+            is_on_disk = job.writer.step_on_disk >= status.head.step
+            if is_on_disk or not self._can_save() or self._is_relieved(answer):
                 return
             is_whole = status.is_in_step or self._is_between_steps(has_whole_update)
             own = [
-                is_whole and job.writer.step_on_disk < status.head.step,
+                is_whole,
                 status.head.step,
                 status.is_in_step,
             ]
