@@ -652,9 +652,10 @@ def fail_at_every_operation_of_a_launch(new_format, keep, kind):
         for operation in itertools.count():
             life.launch(fault=(kind, operation))
             has_hit = life.fault_has_hit
-            if life.running is not None:
-                life.train(1)
-                life.stop()
+            if life.running is None:  # The scheduler tries again.
+                life.launch()
+            life.train(1)
+            life.stop()
             if not has_hit:
                 break
     assert operation > 5, "the reads were not intercepted"

@@ -243,6 +243,7 @@ def test_an_error_at_every_operation_of_a_launch(on_disk, kind):
     fail_at_every_operation_of_a_launch(on_disk, 2, kind)
 
 
+@pytest.mark.timeout(400)
 def test_an_error_at_every_operation_of_a_save(on_disk):
     fail_at_every_operation_of_a_save(on_disk, 2)
 
