@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from lighthouse.common import exit_status
 from lighthouse.common.background_calls import ends_within, start_reading
@@ -139,7 +140,7 @@ class StorageWatch:
             if is_over.is_set():
                 return math.inf
             if silent_s >= patience_s and self._stakes().holds_up:
-                question = {
+                question: dict[str, Any] = {
                     "head": watched.head,
                     "waits_for": STORAGE_SILENT,
                     "barriers": round(1000 * silent_s),
