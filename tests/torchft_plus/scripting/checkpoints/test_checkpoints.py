@@ -261,9 +261,9 @@ DAMAGE = {
 def test_a_damaged_checkpoint_falls_back_to_an_older_one(saved, events, damage):
     DAMAGE[damage](file_of(saved, 6))
     assert resume(saved) == (4, plain_weights(8))
-    assert ["step-6-" in event["text"] and "damaged" in event["text"] for event in events("warning")] == [
-        True
-    ]
+    damaged, cost = events("warning")
+    assert "step-6-" in damaged["text"] and "damaged" in damaged["text"]
+    assert cost["code"] == "checkpoint_damaged" and "cost 2 steps" in cost["reservation"]
 
 
 def test_a_damaged_checkpoint_does_not_count_among_the_kept_ones(saved):

@@ -9,8 +9,10 @@ import s3fs
 import torch
 from safetensors.torch import load
 from support.checkpoint_jobs import lone_job, plain_weights, run_all
+from support.storage_faults import retry_quickly
 
 from torchft_plus import SettingsError
+from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")]
 
@@ -104,7 +106,8 @@ def test_a_store_that_refuses_the_listing_is_not_taken_for_an_empty_one(bucket, 
 
     monkeypatch.setattr(s3fs.S3FileSystem, "_call_s3", refuse)
     monkeypatch.setattr(s3fs.S3FileSystem, "_lsdir", refuse)
-    with pytest.raises(PermissionError):
+    retry_quickly(monkeypatch, attempts=2)
+    with pytest.raises(StorageUnavailable, match="Access Denied"):
         resume(f"{bucket.url}/run")
 
 

@@ -96,6 +96,16 @@ def test_a_record_that_cannot_be_understood_is_an_answer():
     assert not is_unknown(behind(OSError("history.json"), FormatError("damaged")))
 
 
+def test_a_range_beyond_the_end_of_an_object_is_an_answer():
+    def of_s3fs(text):
+        return behind(
+            OSError(errno.EINVAL, text), type("ClientError", (Exception,), {"__module__": "botocore"})()
+        )
+
+    assert not is_unknown(of_ranks(of_s3fs("The requested range is not satisfiable")))
+    assert is_unknown(of_ranks(of_s3fs("Bad Request")))
+
+
 def test_an_error_is_no_proof_while_a_file_cannot_be_read(tmp_path, monkeypatch):
     (tmp_path / "new/shards").mkdir(parents=True)
     (tmp_path / "new/shards/0").touch()

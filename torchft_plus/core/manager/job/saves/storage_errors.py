@@ -25,6 +25,8 @@ _MEMORY_MESSAGES = re.compile(
 )
 _ANSWERS = (errno.EINVAL, errno.ELOOP, errno.ENAMETOOLONG)
 """These are about the request. ``torch.load`` gets EINVAL when it seeks before the start of a file that is cut short."""
+_BEYOND_THE_END = re.compile(r"InvalidRange|range (is )?not satisfiable", re.IGNORECASE)
+"""An object store's answer to a read of an object that is cut short."""
 _WRONG_PATHS = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 _FIRST_PAUSE_S = 0.25
 _LAST_PAUSE_S = 8.0
@@ -58,6 +60,8 @@ def is_unknown(error: BaseException) -> bool:
         for link in chain:
             is_wrapper = isinstance(link.__cause__, FormatError | Damaged)
             if is_wrapper or isinstance(link, (*_WRONG_PATHS, Damaged, OtherRankFailed)):
+                break
+            if _BEYOND_THE_END.search(str(link)):
                 break
             is_failed_call = isinstance(link, OSError) and link.errno not in _ANSWERS
             if is_failed_call or type(link).__module__.partition(".")[0] in _STORAGE_PACKAGES:
