@@ -66,7 +66,7 @@ class StepKeeper(FolderKeeper):
             logger.warning(
                 "%s has checkpoints of a discarded history, of the steps %s. They are loaded only with load_step, do"
                 " not count towards keep_latest_k, and stay until this run saves the same step",
-                self._name,
+                self.name,
                 ", ".join(map(str, sorted(discarded))),
             )
 
@@ -104,7 +104,9 @@ class StepKeeper(FolderKeeper):
     def _tidy(self, saved: int, keep: int) -> None:
         """Remove what dead writers have left aside, once it is replaced."""
         # Only torch's format has an id. In another, the new checkpoint would pass for the discarded one.
-        change_history(self._storage, self._root, lambda history: history.with_new(Checkpoint(saved, "")))
+        change_history(
+            self.folder.storage, self.folder.root, lambda history: history.with_new(Checkpoint(saved, ""))
+        )
         left = self.folder.aside_steps()
         if not (left and self.may_remove()):
             return

@@ -49,7 +49,7 @@ class FolderKeeper:
     ) -> None:
         self._storage = storage
         self._root = root
-        self._name = without_password(storage.describe(root))
+        self.name = without_password(storage.describe(root))
         self._settings = settings
         self.owner = owner_for(storage, root, settings, report_loss)
         self._unstored: History | None = None
@@ -69,7 +69,7 @@ class FolderKeeper:
             OSError: the history cannot be stored, so a later launch would prefer a discarded checkpoint to this one.
         """
         if not (self.owner.is_certain or self.owner.check()) and self.owner.is_ousted:
-            raise SaveDeclined(f"another launch is writing checkpoints to {self._name}")
+            raise SaveDeclined(f"another launch is writing checkpoints to {self.name}")
         if self._unstored is None:
             return
         with self._history_lock:
@@ -96,7 +96,7 @@ class FolderKeeper:
             try:
                 action()
             except Exception as error:  # noqa: BLE001 - a framework's own code raises those of any storage library
-                logger.warning("%s: %s: %s", self._name, consequence, cause_of(error))
+                logger.warning("%s: %s: %s", self.name, consequence, cause_of(error))
 
         with self._upkeep_lock, contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
             earlier = [] if self._upkeep is None else [self._upkeep]
