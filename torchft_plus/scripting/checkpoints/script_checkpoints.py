@@ -208,6 +208,11 @@ class ScriptCheckpoints(StepObserver):
     def has_place_to_save(self) -> bool:
         return self._place_for_last_state() is not None
 
+    def save_at_risk(self, within_step: bool) -> None:
+        known = len(self._unrequested)
+        self.save_last_state(within_step)
+        self._at_risk += [(place, self._job.status.head.step) for place in self._unrequested[known:]]
+
     def save_last_state(self, within_step: bool) -> None:
         """Save beside the script's checkpoints."""
         if (folder := self._place_for_last_state()) is None:
@@ -233,8 +238,6 @@ class ScriptCheckpoints(StepObserver):
             self._list_as_own(place)
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)
-            if not self._job.status.has_ended:
-                self._at_risk.append((place, self._head_of(save).step))
             if folder is not self._searched:
                 self._job.events.warn(
                     f"step {self._head_of(save).step} is saved: to continue from it, pass {folder.name} to load_checkpoint"
