@@ -30,7 +30,7 @@ from support.small_loops import net
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from lighthouse.server.threaded import LighthouseServer
-from torchft_plus import DiLoCo, GracefulExit, LocalSGD, ManagerError, SettingsError, StateError, prepare
+from torchft_plus import DiLoCo, GracefulExit, LocalSGD, SettingsError, StateError, prepare
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.loading import peers_hold_state
 from torchft_plus.core.manager.job.saves import backlog
@@ -418,8 +418,9 @@ def test_a_group_whose_peers_die_after_its_load_resumes_from_the_checkpoint(
             assert second.manager.load_checkpoint(tmp_path)
             answers.set()
         first.manager.end("killed")
-        with pytest.raises((ManagerError, SystemExit), match="restart"):
+        with pytest.raises(SystemExit) as ended:
             second.train(5)
+        assert ended.value.code == 75
         assert second.manager.last_outcome is None
         second.manager.end("it has no state")
         assert any("has loaded nothing" in event["text"] for event in events("warning"))
