@@ -299,6 +299,12 @@ GUESSES = (
         marks="WATCHED_READS",
     ),
     Entry(
+        "A function in torchtitan's config is told from another by its name, defaults, numbers and closure.",
+        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in other code.**",
+        files="titan/training/unfinished.py",
+        marks="bytecode closures",
+    ),
+    Entry(
         "Frames give the stacks of a hang, and the line or the object that a message names.",
         if_wrong="The message names the wrong place.",
         files="scripting/loaders/copies/unread.py core/process/own_stacks.py scripting/watch/loop_checks.py",

@@ -91,6 +91,7 @@ NOT_FOREIGN = {
     "manager/control/mesh.py": "on_frame on_lost",
     "manager/control/tls_handshake.py": "sslobject_class",
     "manager/job/checkpoints.py": "committed",
+    "manager/job/saves/last_copy.py": "members writer",
     "manager/start/readiness.py": "identity",
     "manager/job/observers.py": "_AtEachStep _Closer _Follower _Replica _SeedProposal _VerifyObserver",
     "manager/runtime.py": "_communicator_store",

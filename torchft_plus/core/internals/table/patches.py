@@ -196,7 +196,7 @@ LASTING_PATCHES = (
             Names("torchtitan.observability.metrics:MetricsProcessor", has="log_async flush", since=(0, 5)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="put init_weights",
+        marks="put init_weights _purge_stale_checkpoints",
     ),
     Entry(
         "TorchTitan's entry point gets our configuration instead of parsing the command line, and a loader for"
@@ -538,6 +538,13 @@ SCOPED_PATCHES = (
         marks="_install()",
     ),
     Entry(
+        "A job without a checkpointer gets one for its last step, which TorchTitan's engine builds from another config.",
+        if_wrong="Such a job would not start.",
+        files="titan/v04/trainer.py",
+        names=(Names("torchtitan.training_engine:TrainingEngine", uses="config", since=(0, 4)),),
+        checked_by=(Feature.TITAN,),
+    ),
+    Entry(
         "TorchTitan's checkpointer looks for its files through our storage layer.",
         if_wrong="One read error could make it pass over a checkpoint.",
         files="titan/stock/checkpoints.py",
@@ -616,7 +623,7 @@ SCOPED_PATCHES = (
         " what must happen only once, or get other settings.",
         if_wrong="Gradients would be cleared within a step, or a checkpoint would be skipped or pruned.",
         files="titan/stock/checkpoints.py titan/stock/mixin.py titan/stock/port.py titan/v04/port.py"
-        " titan/v04/version_0_5.py titan/training/disk.py titan/training/session.py",
+        " titan/v04/version_0_5.py titan/training/disk.py titan/training/session.py titan/stock/added_checkpoints.py",
         names=(
             Names("torchtitan.components.optim:Optim", has="zero_grad", since=(0, 4)),
             Names(
@@ -642,7 +649,7 @@ SCOPED_PATCHES = (
             Names("torchtitan.trainer:Trainer", has="forward_backward_step", since=(0, 3), before=(0, 4)),
         ),
         checked_by=(Feature.TITAN,),
-        marks="step run gradient_accumulation_steps expects_head is_chosen",
+        marks="step run gradient_accumulation_steps expects_head is_chosen async_mode",
     ),
     Entry(
         "TorchTitan's engine gets the whole job's loss. In a step that is not finite, and that a user's code may skip,"
