@@ -22,10 +22,28 @@ from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import SERVICE
 from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.threaded import LighthouseServer
+from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
 from torchft_plus.core.manager.settings import Settings
+
+
+@pytest.mark.parametrize(
+    ("launch_keys", "is_optional"),
+    [
+        ({}, True),
+        ({"backend": "slurm", "adopt": True}, True),
+        ({"backend": "slurm", "adopt": True, "slurm_job": "7"}, False),
+        ({"backend": "ssh", "adopt": True, "hosts": ["a", "b"]}, False),
+    ],
+    ids=["local", "one SLURM job", "two SLURM jobs", "ssh"],
+)
+def test_only_a_lighthouse_without_a_rival_may_drop_its_store(tmp_path, launch_keys, is_optional):
+    table = {"replicas": 2, "command": ["true"], "folder": str(tmp_path), **launch_keys}
+    run = RunFile.from_document(tmp_path / "run.toml", {"launch": table})
+    assert ("--optional-store" in LighthouseProcess(run, tmp_path, {}).command()) == is_optional
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """The Lighthouse of a run: started first, restarted with the same port and store when it dies.
 
-It does without its default store in the run folder if that fails. In a run that can be adopted it must not, because only
-the store would stop it once the next launcher has started another one.
+It does without its default store in the run folder if that fails, unless it may get a rival, which only the store would stop.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.event_schema import StoreState
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.cluster import ClusterOptions
 from torchft_plus.core.launch.cluster.incarnations import describe_exit
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.host.process import ChildProcess
@@ -39,6 +39,13 @@ def quorum_arguments(run: RunFile) -> list[str]:
     ]
 
 
+def _may_get_rival(cluster: ClusterOptions) -> bool:
+    """Return whether another launcher may adopt the run, and start its Lighthouse, while this one is alive."""
+    # Within one SLURM job the launchers follow one another on one node, and each Lighthouse dies with its launcher.
+    is_within_job = cluster.backend == "slurm" and not cluster.slurm_job
+    return cluster.adopt and not is_within_job
+
+
 class LighthouseProcess:
     """Owns the Lighthouse process.
 
@@ -56,7 +63,7 @@ class LighthouseProcess:
         self._arguments = quorum_arguments(run)
         self._folder = folder
         self._store = run.lighthouse.store or str(folder / "lighthouse.sqlite")
-        self._is_store_optional = not (run.lighthouse.store or run.launch.cluster.adopt)
+        self._is_store_optional = not (run.lighthouse.store or _may_get_rival(run.launch.cluster))
         self._environment = {**environment, "TORCHFT_PLUS_EVENTS": str(folder / "events")}
         # Another process could take a kernel-assigned port between a death and the restart.
         host, port = parse_address(
