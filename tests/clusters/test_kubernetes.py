@@ -28,7 +28,8 @@ from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus, P
 
 FILE = str(ROOT / "configs/llama3_debug_cpu_fsdp.toml")
 PATCHES = ROOT / "configs/kubernetes"
-PLAIN = "--name demo --image example.org/train:1"
+NAMES = "--name demo --image example.org/train:1"
+PLAIN = f"{NAMES} --job.dump_folder s3://bucket/run"  # Without a volume, saves need a bucket.
 VARIANTS = {
     "plain": PLAIN,
     "one": f"{PLAIN} --one-job-set --token-secret mine --lighthouse-replicas 2 --run-claim runs --launch.max_replicas 3"
@@ -39,7 +40,7 @@ VARIANTS = {
     "least": f"{PLAIN} --queue q --topology example.org/rack --launch.replicas 3 --fault_tolerance.min_replica_size 2"
     " --launch.hosts_per_replica 2 --job.description <größer&>",
     "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4",
-    "all": f"{PLAIN} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
+    "all": f"{NAMES} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
     " --job.description $(HOST)$$ --optimizer.lr 3e-4 --checkpoint.enable --job.dump_folder /data/run"
     f" --pod-patch {PATCHES}/rdma.yaml",

@@ -299,8 +299,8 @@ GUESSES = (
         marks="WATCHED_READS",
     ),
     Entry(
-        "A function in torchtitan's config is told from another by its name, defaults, numbers and closure.",
-        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in other code.**",
+        "A function in torchtitan's config is told from another by its name, bytecode, defaults and closure.",
+        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in called code.**",
         files="titan/training/unfinished.py",
         marks="bytecode closures",
     ),

@@ -1,13 +1,16 @@
 """A trainer never ends with the only copy of its steps, with or without a checkpointer, and then continues as the stock job."""
 
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from in_process import CONSTANT, DILOCO, ELASTIC, EMA, STOCK, micro_batches, saved_steps, saving, sigterm
 
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE
+from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.titan.training import unfinished
@@ -59,11 +62,35 @@ def test_a_job_with_other_settings_starts_anew_and_keeps_the_others_save(job):
     assert first_step(job.train(4, "--optim.max_norm=0.5", saving(9))) == 3
 
 
+def test_a_job_that_finishes_leaves_the_save_of_a_live_launch_of_the_same_command(job, monkeypatch):
+    monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 0.05)
+    monkeypatch.setattr(owner, "_POLL_S", 0.05)
+    job.train(4, faults={2: sigterm})
+    (folder,) = Path("dump").absolute().glob("unfinished-*")
+    resumed = job.build(4)
+    resumed.engine.load_checkpoint()
+    settings = job_of(resumed.manager).settings
+    holder_of = holders.holder_of
+    with monkeypatch.context() as patch:
+        patch.setattr(holders, "holder_of", lambda one: replace(holder_of(one), token="twin", job_id="twin"))
+        unfinished.remove(str(folder), settings)
+    assert left_steps() == [2]
+    resumed.train()
+    assert not folder.exists()
+
+
 def test_the_digest_tells_types_choices_and_closures_apart():
     def scaled(factor):
         return lambda value: value * factor
 
     values = [torch.float16, torch.bfloat16, *Enum("Kind", "a b"), scaled(1), scaled(2), Path("a"), Path("b")]
+    values += [
+        lambda row: row["text"],
+        lambda row: row["summary"],
+        lambda row: row.text,
+        lambda row: row.title,
+    ]
+    values += [SimpleNamespace(size=1), SimpleNamespace(size=2)]
     assert len({repr(unfinished._plain(value)) for value in values}) == len(values)
     assert unfinished._plain([scaled(1), object()]) == unfinished._plain([scaled(1), object()])
 

@@ -76,7 +76,7 @@ class Settings(Options):
     predecessor: str = ""
     """The running incarnation of this group that the launcher wants this one to replace, or empty."""
     default_autosave: str = ""
-    """The launcher's folder for autosaves, which applies unless ``autosave`` is set."""
+    """The launcher's folder for autosaves, which applies unless ``autosave`` is set. If both agree, it has set that too."""
     stop_grace_ms: int = deadlines.DEFAULT_STOP_GRACE_MS
     """The launcher's ``stop_grace_s``, which decides whether a leaving group finishes its window."""
 

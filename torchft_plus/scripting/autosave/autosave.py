@@ -184,7 +184,9 @@ class Autosave(StepObserver):
 
     def write_no_states(self, reason: str) -> None:
         """Resume only from the framework's checkpoints, unless the user has named the folder. Call before the first step."""
-        if not self.is_named:
+        default = self._settings.default_autosave
+        is_by_launcher = bool(default) and os.path.abspath(default) == self._given.root
+        if not self.is_named or is_by_launcher:
             self._stage = _Stage.NOTES_ONLY
             logger.warning("this run writes no autosaves, because %s", reason)
 

@@ -147,6 +147,15 @@ class Changes(NamedTuple):
         return ""
 
 
+def task_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that tell the tasks of a sweep apart."""
+    return {
+        name: text
+        for name, text in environment.items()
+        if _OF_TASK.search(name) and not _NOT_OF_TASK.search(name)
+    }
+
+
 def identity_of(
     command: Command,
     cwd: str,
@@ -167,7 +176,7 @@ def identity_of(
     files = _settings_files(command, contents)
     in_files = {f"{key} in {name}": text for name, keys in files.items() for key, text in keys.items()}
     variables = {name: text for name, text in environment.items() if not _NOT_OF_TASK.search(name)}
-    seed_sources = {name: digest(text) for name, text in variables.items() if _OF_TASK.search(name)}
+    seed_sources = {name: digest(text) for name, text in task_variables(environment).items()}
     for name, path in options.items():
         if path in contents and not path.endswith(SETTINGS):
             seed_sources[f"the file of {name}"] = digest(contents[path])

@@ -1,30 +1,38 @@
 """Lets the next launch of a command find the default autosave that an unfinished run has left in its run folder.
 
-The user's folder for state has a symbolic link to it, whose name is a digest of the command and its files. That launch
-treats it as a named folder, so it must prove that it is the same job, and its success removes the autosaves.
+The user's folder for state has a symbolic link to it, whose name is a digest of the command, its files and the variables
+that tell the tasks of a sweep apart. That launch treats it as a named folder, so it must prove that it is the same job, and
+its success removes the autosaves.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
 from lighthouse.server.storage import StorageError, state_folder
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.autosave_location import escape_autosave
+from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.core.launch.compared.results import Results
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.process.autosave_layout import RECORD, SUBFOLDER
+from torchft_plus.core.process.command import digest
+from torchft_plus.scripting.autosave.identity import task_variables
 
 
 class LeftBehind:
     """The link for ``run``, whose paths are expanded. Create it before the job starts, because it reads the job's files."""
 
-    def __init__(self, run: RunFile) -> None:
+    def __init__(self, run: RunFile, environment: Mapping[str, str]) -> None:
         self._run = run
-        self._key = Results(run).key
+        self._environment = environment
+        task = sorted(task_variables({**environment, **run.launch.env}).items())
+        self._key = f"{Results(run).key}-{digest(repr(task))}"
 
     def find(self) -> str:
         """Return the folder that the same command has left, or an empty string."""
@@ -34,9 +42,11 @@ class LeftBehind:
             return ""  # The run that could not store the link has said what to do.
         return folder if _may_have_record(folder) else ""
 
-    def continuing(self, folder: str) -> RunFile:
-        """Return the run with ``folder`` as its autosave."""
-        return replace(self._run, fault_tolerance=replace(self._run.fault_tolerance, autosave=folder))
+    def continuing(self, folder: str) -> tuple[RunFile, dict[str, str]]:
+        """Return the run with ``folder`` as its autosave, and an environment that shows that no user has chosen it."""
+        table = replace(self._run.fault_tolerance, autosave=escape_autosave(folder))
+        environment = {**self._environment, DEFAULT_AUTOSAVE_VARIABLE: folder}
+        return replace(self._run, fault_tolerance=table), environment
 
     def remember(self, folder: str) -> list[str]:
         """Link to the default folder of an unfinished run, if it has anything. Return lines for the console."""

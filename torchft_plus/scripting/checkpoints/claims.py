@@ -1,16 +1,18 @@
 """The folders that a script's launch owns.
 
-A script claims the folder that it resumes from, unless it declares that it only reads, and any folder that it prunes.
+A script claims the folder that it resumes from, unless it seems only to read that, and any folder that it prunes.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from functools import partial
 
 from lighthouse.common import exit_status
 from torchft_plus.core.manager.job.folders.keeper import FolderKeeper
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
+from torchft_plus.core.manager.job.saves.storage import LocalStorage
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process import deadlines, exit_report
 from torchft_plus.scripting.checkpoints.folder import RankFolder
@@ -24,6 +26,11 @@ def series_of(folder: RankFolder) -> str:
     return re.sub(r"\d+", "", folder.name)
 
 
+def _is_read_only(folder: RankFolder) -> bool:
+    is_local = isinstance(folder.storage, LocalStorage)
+    return is_local and not os.access(folder.root, os.W_OK) and folder.storage.is_dir(folder.root)
+
+
 class Claims:
     """One rank's claims. Only rank 0 has any, and only the checks wait for the storage."""
 
@@ -34,6 +41,10 @@ class Claims:
 
     def before_training(self, folder: RankFolder, waits: bool = True) -> None:
         """Claim a folder that the script resumes from. The process ends if another live launch has it."""
+        if waits and not self._settings.group_rank:
+            look = start_reading(partial(_is_read_only, folder))
+            if ends_within(look, deadlines.LISTING_S) and look.exception() is None and look.result():
+                return
         self.before_save(folder, prunes=False, resumes=True)
         if waits and (keeper := self._keepers.get(folder.root)) is not None:
             ends_within(start_reading(keeper.owner.check), deadlines.SILENT_OWNER_S)
@@ -54,6 +65,13 @@ class Claims:
         except RuntimeError:
             return  # No thread can start while Python exits.
         self._keepers[folder.root] = keeper
+
+    def give_up(self, folder: RankFolder) -> None:
+        """Release this group's claim on ``folder``, if it has one. A save there claims it again."""
+        if (keeper := self._keepers.get(folder.root)) is not None and not keeper.owner.is_ousted:
+            del self._keepers[folder.root]
+            self._last_of_series.pop(series_of(folder), None)
+            keeper.close(whole_launch=False)
 
     def refuge(self, folder: RankFolder, looks: bool) -> str:
         """See ``FolderOwner.refuge``."""

@@ -109,7 +109,7 @@ class ScriptCheckpoints(StepObserver):
         self._has_left_to_peers = False
         """Whether that folder has failed, so that the state comes from the other groups."""
         self._orders: dict[str, _Order] = {}
-        """The last order for each of the first two folders, and for ``_searched``."""
+        """The last order for each of the first two folders, and for ``_searched`` and ``_writable``."""
         self._is_first = True
         """This process has neither found a checkpoint nor been asked for one."""
         self._asked_at: dict[str, int] = {}
@@ -152,7 +152,8 @@ class ScriptCheckpoints(StepObserver):
         )
         order.has_strict_option = not background
         root = order.folder.root
-        if len(self._orders) < 2 or root in self._orders or (self._searched and self._searched.root == root):
+        is_loaded_from = any(place and place.root == root for place in (self._searched, self._writable))
+        if len(self._orders) < 2 or root in self._orders or is_loaded_from:
             self._orders[root] = order
         last = self._job.status.last_outcome
         if last is None:
@@ -162,12 +163,16 @@ class ScriptCheckpoints(StepObserver):
 
     def first_start(self) -> None:
         """Claim the folder that training resumes from. A job that takes no step, as an evaluation, never gets here."""
-        if self._writable is not None:
+        if self._writable is not None and not self._saves_only_outside(self._writable):
             self._claims.before_training(self._writable, waits=not self._has_left_to_peers)
         # The script has shown its intent, even if that save is never due.
         for order in self._without_step.values():
             if self._resumes_from(order.folder):
                 self._claims.before_training(order.folder)
+
+    def _saves_only_outside(self, folder: RankFolder) -> bool:
+        """Return whether the script has asked for saves, but for none in ``folder``, as a branch of another run does."""
+        return bool(self._orders) and folder.root not in self._orders
 
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         named = self._named
@@ -286,6 +291,8 @@ class ScriptCheckpoints(StepObserver):
         is_periodic = self._asked_at.get(series, step) < step
         self._asked_at[series] = step
         self._list_as_own(order.folder)
+        if self._writable is not None and self._saves_only_outside(self._writable):
+            self._claims.give_up(self._writable)
         self._claims.before_save(order.folder, order.keep is not None, self._resumes_from(order.folder))
         self._job.saves.save(
             order.folder.name,

@@ -31,7 +31,6 @@ from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, n
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.job.resuming.run_checkpoints import RunCheckpoints, StartingGroup
-from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through
 from torchft_plus.core.manager.job.saves.saved_files import restore_without_manager
@@ -535,13 +534,6 @@ class Disk(StepObserver):
             job_of(self._context.manager).events.emit(
                 "fatal", reason=reason, status=exit_status.REFUSED, cause=cause.value
             )
-
-    def may_remove(self) -> bool:
-        """Return False if this group has claimed the folder, and cannot confirm that it still has it."""
-        if self._made_keeper is None:
-            return True
-        look = start_reading(self._made_keeper.may_remove)
-        return ends_within(look, self._settings().timeout_ms / 1000) and look.result()
 
     def release_folder(self, has_finished: bool) -> None:
         """Give up the folder, for the whole launch if no group trains on. Call when the group's saves have ended."""

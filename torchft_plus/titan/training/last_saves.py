@@ -11,6 +11,7 @@ from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.state.joiner.fsdp import reshard_all
+from torchft_plus.titan.manager_setup import settings_of
 from torchft_plus.titan.training import unfinished
 from torchft_plus.titan.training.checkpoint import CommittedCheckpoints
 from torchft_plus.titan.training.context import Context
@@ -32,6 +33,8 @@ class LastSaves(StepObserver):
         self._checkpoints = checkpoints
         self._folder = folder if context.port.checkpoints is None else ""
         """Where a job without a checkpointer saves, or an empty string."""
+        if self._folder and dist.get_world_size() > 1:  # A recipe may have a value that depends on the rank.
+            self._folder = by_leader(lambda: folder, self._port.device)
         self.committed_tokens = 0
         """The trainer's count before the running step has added to it."""
 
@@ -44,7 +47,7 @@ class LastSaves(StepObserver):
             try:
                 return unfinished.saves_beside(self._folder)
             except StorageUnavailable as error:
-                return str(error)
+                return error.problem
 
         found = by_leader(look, self._port.device)
         if isinstance(found, str):
@@ -93,10 +96,10 @@ class LastSaves(StepObserver):
 
     def release_folder(self, has_finished: bool) -> None:
         """Give up the checkpoint folder, and remove what a finished job without a checkpointer no longer needs."""
-        removes = bool(self._folder) and has_finished and dist.get_rank() == 0 and self._disk.may_remove()
+        removes = bool(self._folder) and has_finished and dist.get_rank() == 0
         self._disk.release_folder(has_finished)
         if not self._folder:
             return
         self._port.close_added_checkpointer()
         if removes:
-            unfinished.remove(self._folder, self._context.plugin.fault_tolerance.timeout_ms / 1000)
+            unfinished.remove(self._folder, settings_of(self._context.plugin))

@@ -13,16 +13,19 @@ import re
 from collections.abc import Mapping
 from enum import Enum
 from functools import partial
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import torch
 
 from lighthouse.common import ownership
 from torchft_plus.core.config.urls import protocol_problem, without_password
+from torchft_plus.core.manager.job.folders import holders
+from torchft_plus.core.manager.job.folders.owner import FolderInUse, FolderOwner
 from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import retried
+from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.command import digest
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE, is_verifying
 from torchft_plus.titan.config import TitanConfig
@@ -69,8 +72,10 @@ def _plain(value: Any, depth: int = 0) -> object:
     if value is None or isinstance(value, int | float | bytes | Enum | torch.dtype | re.Pattern | range):
         return repr(value)
     kind = getattr(value, "__qualname__", type(value).__qualname__)
-    if depth > _MAX_DEPTH or isinstance(value, type):
+    if depth > _MAX_DEPTH or isinstance(value, type | ModuleType):
         return kind
+    # What a function or an object refers to may be any large or circular structure, so little of it counts.
+    shallow = partial(_plain, depth=max(depth + 1, _MAX_DEPTH - 4))
     if dataclasses.is_dataclass(value):
         return kind, inner(
             {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
@@ -79,13 +84,16 @@ def _plain(value: Any, depth: int = 0) -> object:
         return inner([value.func, value.args, value.keywords])
     if isinstance(value, FunctionType):
         cells = [cell.cell_contents for cell in value.__closure__ or () if " empty" not in repr(cell)]
-        # What a function refers to may be any large or circular structure, so little of it counts.
-        held = _plain([value.__defaults__, value.__kwdefaults__, cells], max(depth + 1, _MAX_DEPTH - 4))
-        constants = [one for one in value.__code__.co_consts if isinstance(one, int | float)]
-        return value.__module__, kind, constants, held
+        code = value.__code__
+        parts = [code.co_code, code.co_names, code.co_consts, value.__defaults__, value.__kwdefaults__, cells]
+        return value.__module__, kind, shallow(parts)
     if isinstance(value, Mapping | set | frozenset):
         return sorted(repr(inner(item)) for item in (value.items() if isinstance(value, Mapping) else value))
-    return list(map(inner, value)) if isinstance(value, list | tuple) else kind
+    if isinstance(value, list | tuple):
+        return list(map(inner, value))
+    return kind, shallow(
+        {name: one for name, one in getattr(value, "__dict__", {}).items() if name[0] != "_"}
+    )
 
 
 def saves_beside(folder: str) -> list[str]:
@@ -96,15 +104,26 @@ def saves_beside(folder: str) -> list[str]:
     return [os.path.join(base, name) for name in sorted(names) if name.startswith(_PREFIX)]
 
 
-def remove(folder: str, timeout_s: float) -> None:
-    """Remove the folder if it exists, because the job has finished. Each group does so, after it has given up its claim."""
+def remove(folder: str, settings: Settings) -> None:
+    """Remove the folder of a job that has finished, unless another launch of it is alive. Each group does so."""
 
     def remove_all() -> None:
         from fsspec.core import url_to_fs  # torch depends on fsspec.
 
+        storage, root = storage_at(folder)
+        if not storage.is_dir(root):
+            return
+        owner = FolderOwner(storage, root, holders.holder_of(settings))
+        try:
+            owner.acquire()
+        except FolderInUse:
+            return
+        finally:
+            owner.release()
         files, path = url_to_fs(folder) if "://" in folder else (None, folder)
         ownership.remove_own(path, within=os.path.dirname(path), files=files)
 
     removal = start_reading(remove_all)
+    timeout_s = settings.timeout_ms / 1000
     if not ends_within(removal, timeout_s) or not isinstance(removal.exception(), FileNotFoundError | None):
         logger.warning("the job has finished, so remove %s if it still exists", without_password(folder))

@@ -191,11 +191,11 @@ def supervise(
     if run_file.launch.cluster.adopt:
         run_file = launch_record.adopted(run_file, folder_of(for_launcher(run_file, environment)))
     run_file = for_launcher(run_file, environment)
-    left_behind = _left_behind(run_file) if chaos is None and not is_stock_job else None
+    left_behind = _left_behind(run_file, environment) if chaos is None and not is_stock_job else None
     if left_behind is not None and (autosave := left_behind.find()):
         text = f"this command has not finished before, and continues: remove {autosave} to start over"
         console.print(Text(text), soft_wrap=True)
-        run_file = left_behind.continuing(autosave)
+        run_file, environment = left_behind.continuing(autosave)
     check(run_file, thorough=False)
     earlier = folder_of(run_file)
     created = [name for name in ("events", TOKEN_FILE, _FIRST_VERSION) if not os.path.lexists(earlier / name)]
@@ -267,7 +267,7 @@ def supervise(
     return outcome.summary
 
 
-def _left_behind(run_file: RunFile) -> LeftBehind | None:
+def _left_behind(run_file: RunFile, environment: Mapping[str, str]) -> LeftBehind | None:
     """Return what finds and remembers the run's default autosave, if it has one."""
     if not run_file.launch.patch_trainers or run_file.fault_tolerance.autosave or run_file.launch.rehearse:
         return None
@@ -275,7 +275,7 @@ def _left_behind(run_file: RunFile) -> LeftBehind | None:
         LeftBehind,  # TorchTitan runs without that package.
     )
 
-    return LeftBehind(run_file)
+    return LeftBehind(run_file, environment)
 
 
 def _log_file_bytes(run_file: RunFile) -> int:

@@ -74,7 +74,8 @@ class HostAgent:
         self._environment = dict(environment)
         self._events = events
         traits = run.launch.cluster.traits
-        if run.launch.patch_trainers and traits.shares_run_folder:
+        # A launcher that continues in a default folder names it, and has set the variable to it.
+        if run.launch.patch_trainers and traits.shares_run_folder and not run.fault_tolerance.autosave:
             self._environment[DEFAULT_AUTOSAVE_VARIABLE] = str((run_folder or folder).absolute() / "autosave")
         own_saves = own_saves_folder(run_folder or folder, traits.has_batch_jobs, environment)
         self._environment[OWN_SAVES_VARIABLE] = str(own_saves)

@@ -19,6 +19,7 @@ from pathlib import Path
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import PROGRAM
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.launch import launch_record
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED
@@ -154,6 +155,7 @@ class Launches:
         own = [*overrides, "--launch.adopt=true", f"--launch.folder={escape(str(folder))}"]
         if autosave := self._autosave(name):
             own.append(f"--fault_tolerance.autosave={escape(str(autosave))}")
+            os.environ[DEFAULT_AUTOSAVE_VARIABLE] = str(autosave)
         ends_s: list[float] = []
         while True:
             self._continue_last_launch(name)

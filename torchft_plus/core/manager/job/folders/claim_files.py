@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from dataclasses import asdict, fields
 from urllib.parse import quote
 
 from lighthouse.common.formats import check_format
 from lighthouse.common.ownership import OWN_FOLDER
+from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders.claims import FIRST_GENERATION, Claim, ClaimHolder
-from torchft_plus.core.manager.job.saves.storage import Storage
+from torchft_plus.core.manager.job.saves.storage import LocalStorage, Storage
 from torchft_plus.core.process.typed_json import validated
 
 FORMAT = 1
 _MAX_BYTES = 1 << 16
-_OPTIONAL = ("ip", "port", "since_s")
+_OPTIONAL = ("ip", "port", "folder", "since_s")
 """A holder without these cannot be asked, and counts as the earliest. Readers that do not know them skip them."""
 _REQUIRED = [field.name for field in fields(ClaimHolder) if field.name not in _OPTIONAL]
 _GENERATION = re.compile(r"generation-([0-9]{1,9})")
@@ -26,8 +28,34 @@ class ClaimFiles:
 
     def __init__(self, storage: Storage, root: str, subject: str) -> None:
         self._storage = storage
+        self._root = root
+        self._subject = subject
         self._parent = f"{root}/{OWN_FOLDER}"
         self._folder = f"{self._parent}/{subject}"
+
+    def real_root(self) -> str:
+        """Return the value for ``ClaimHolder.folder``."""
+        if isinstance(self._storage, LocalStorage):
+            return os.path.realpath(self._root)
+        return without_password(self._storage.describe(self._root))
+
+    def is_copy(self, holder: ClaimHolder) -> bool:
+        """Return True only if the holder's answer says nothing about this folder, because it has claimed another one.
+
+        Hosts may mount one folder at different paths, and two mounts of a bucket give it different inode numbers. So a path
+        is a copy only if the original is on the same file system. A URL has no cache, so heartbeats protect its owner.
+        """
+        if holder.folder in ("", self.real_root()):
+            return False
+        if not isinstance(self._storage, LocalStorage):
+            return True
+        original = f"{holder.folder}/{OWN_FOLDER}/{self._subject}"
+        try:
+            os.stat(f"{original}/{name_of(holder)}")
+            here, there = os.stat(self._folder), os.stat(original)
+        except (OSError, ValueError):
+            return False
+        return here.st_dev == there.st_dev and here.st_ino != there.st_ino
 
     def listing(self) -> tuple[list[str], int]:
         """Return the names of the claims, and the last generation."""

@@ -50,6 +50,8 @@ class ClaimHolder:
     ip: str = ""
     port: int = 0
     """Where the process answers while it holds the claim, or 0. See ``claim_port.py``."""
+    folder: str = ""
+    """The real path or the URL of what it answers for. A copy of that folder has the claim too."""
     since_s: float = 0.0
     """The time of day of its launch's first claim. It only orders live launches, so a wrong clock costs no safety."""
 

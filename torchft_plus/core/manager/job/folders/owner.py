@@ -17,11 +17,12 @@ from dataclasses import replace
 from functools import partial
 
 from lighthouse.common.event_schema import Refusal
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders import claim_port, holders, lost_claims
 from torchft_plus.core.manager.job.folders.claim_files import ClaimFiles, name_of
 from torchft_plus.core.manager.job.folders.claims import Claim, Claimant, ClaimHolder, ClaimStatus
-from torchft_plus.core.manager.job.saves.backlog import start_reading
+from torchft_plus.core.manager.job.saves.backlog import ends_within, start_reading
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.process import deadlines
@@ -217,6 +218,7 @@ class FolderOwner:
             claims = {name: claim for name in names if (claim := self._files.read(name)) is not None}
             ended = [name for name, claim in claims.items() if holders.has_ended(claim.holder)]
             answered = _answering({name: claims[name].holder for name in claimant.to_ask(claims)})
+            answered = [name for name in answered if not self._is_copy(claims[name].holder)]
             claimant.observe(claims, ended, answered, last_generation, time.monotonic())
             may_write = claimant.status is not ClaimStatus.ASKING and not self._is_released.is_set()
             if self.is_ousted:
@@ -230,6 +232,13 @@ class FolderOwner:
                     if claims[name].holder.group == claimant.holder.group
                 ]
                 self._write(last_generation, {*ended, *claimant.silent, *predecessors}, began_s)
+
+    def _is_copy(self, holder: ClaimHolder) -> bool:
+        try:  # The holder's path may be on a mount that hangs.
+            look = start_reading(partial(self._files.is_copy, holder))
+        except RuntimeError:  # No thread can start while Python exits.
+            return False
+        return ends_within(look, deadlines.LISTING_S) and look.exception() is None and look.result()
 
     def _write(self, last_generation: int, obsolete: set[str], looked_at_s: float) -> None:
         claimant = self._claimant
@@ -251,8 +260,9 @@ class FolderOwner:
     def _open_port(self) -> None:
         if self._answers and self._port is None:
             with contextlib.suppress(OSError, RuntimeError):  # No thread can start while Python exits.
-                self._port = claim_port.ClaimPort(self._claimant.holder)
-                self._claimant.holder = replace(self._claimant.holder, port=self._port.number)
+                holder = replace(self._claimant.holder, folder=self._files.real_root())
+                self._port = claim_port.ClaimPort(holder)
+                self._claimant.holder = replace(holder, port=self._port.number)
 
     def _close_port(self) -> None:
         if self._port is not None:
@@ -264,15 +274,24 @@ class FolderOwner:
             self._on_loss(self._reason())
 
     def _reason(self) -> str:
-        other = _describe(self._claimant.ousted_by)
+        winner = self._claimant.ousted_by
+        other = _describe(winner)
         if self.refusal is Refusal.FOLDER_TAKEN_OVER:
             return (
                 f"{other} has taken over the checkpoints in {self._place}, so this one ends. To run both, give"
                 " each a folder of its own"
             )
-        return (
+        reason = (
             f"{other} is writing checkpoints to {self._place}. Stop it with torchft-plus stop, wait until it has"
             " ended, or give this launch another folder"
+        )
+        if winner is None or not winner.folder:
+            return reason
+        if (winner.host, winner.folder) == (self._claimant.holder.host, self._place):
+            return reason
+        return (
+            f"{reason}. Its folder is {winner.folder} on {winner.host}: if this one is only a copy of that, remove"
+            f" {self._place}/{OWN_FOLDER}/{_OWNER}"
         )
 
 
