@@ -370,6 +370,7 @@ class Manager(NativeManager):
                 Under the launcher, a restart of all groups loads the newest checkpoint that the run has saved since.
             read_only: the job saves no checkpoints in ``folder``, as a branch of another run. Otherwise it claims the
                 folder before its first step, and the process exits with status 2 if another live launch has it.
+                The claim ends if the first save goes to another folder.
 
         Raises:
             StateError: all checkpoints are damaged, or were saved with other state or another number of ranks per group.

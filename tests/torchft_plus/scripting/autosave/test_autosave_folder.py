@@ -327,9 +327,9 @@ def test_an_unfinished_run_leaves_its_default_autosave_only_as_the_newest_state(
 
 
 def test_only_the_same_command_with_the_same_script_finds_the_default_autosave(folder, tmp_path):
-    def left_behind(*words):
+    def left_behind(*words, **environment):
         launch = Launch(command=("python", str(script), *words), patch_trainers=True)
-        return LeftBehind(replace(RunFile.from_document(Path(), {}), launch=launch))
+        return LeftBehind(replace(RunFile.from_document(Path(), {}), launch=launch), environment)
 
     (script := tmp_path / "train.py").write_text("first")
     assert not left_behind().remember(str(folder.parent)) and not left_behind().find()
@@ -337,11 +337,25 @@ def test_only_the_same_command_with_the_same_script_finds_the_default_autosave(f
         autosave_step(job, 2)
     assert left_behind().remember(str(folder.parent))
     assert left_behind().find() == str(folder.parent) and not left_behind("--lr=2").find()
+    assert not left_behind(SEED="2").find() and not left_behind(SLURM_ARRAY_TASK_ID="2").find()
+    assert left_behind(SLURM_JOB_ID="8", PYTHONHASHSEED="1").find() == str(folder.parent)
     script.write_text("second")
     assert not left_behind().find()
     script.write_text("first")
     finish(job)
     assert not left_behind().find()
+
+
+@pytest.mark.parametrize("is_by_user", [False, True])
+def test_incomplete_states_go_only_into_a_folder_that_the_user_has_named(folder, monkeypatch, is_by_user):
+    run, environment = LeftBehind(RunFile.from_document(Path(), {}), {}).continuing(str(folder.parent))
+    for name, text in (run.fault_tolerance.variables() | ({} if is_by_user else environment)).items():
+        if "AUTOSAVE" in name:
+            monkeypatch.setenv(name, text)
+    with lone_job() as job:
+        autosave_of(job.manager).write_no_states("they would be incomplete")
+        autosave_step(job, 2)
+    assert bool(list(folder.glob("step-*"))) == is_by_user
 
 
 def test_a_finished_job_of_the_earlier_layout_keeps_its_states_and_starts_over(folder):

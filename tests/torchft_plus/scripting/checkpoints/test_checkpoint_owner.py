@@ -1,6 +1,7 @@
 """Two launches of a script, in one process, that use the same folder."""
 
 import errno
+import os
 import threading
 from unittest import mock
 
@@ -150,6 +151,32 @@ def test_a_job_that_takes_no_step_or_only_reads_claims_nothing(tmp_path, endings
         branch.train(3)
         assert len(list(tmp_path.glob(".torchft_plus/owner/*.json"))) == 1
     assert not endings
+
+
+@pytest.mark.parametrize("sign", ["the folder is not writable", "it has asked to save elsewhere"])
+def test_a_job_that_will_not_save_where_it_loads_claims_nothing(tmp_path, endings, monkeypatch, sign):
+    with lone_job() as first, lone_job() as branch:
+        first.train(2, tmp_path)
+        assert branch.manager.load_checkpoint(tmp_path)
+        if sign == "the folder is not writable":  # Root may write anywhere.
+            monkeypatch.setattr(os, "access", lambda path, mode: path != str(tmp_path))
+        else:
+            branch.manager.save_checkpoint(tmp_path / "branch")
+        assert branch.train(3) == plain_weights(3)
+    assert not endings
+
+
+def test_a_branch_leaves_the_folder_to_its_run_once_it_has_saved_elsewhere(tmp_path, endings):
+    with lone_job() as first:
+        first.train(2, tmp_path / "a")
+    with lone_job() as branch, lone_job() as resumed:
+        assert branch.manager.load_checkpoint(tmp_path / "a")
+        branch.train(3)
+        assert list(tmp_path.glob("a/.torchft_plus/owner/*.json"))
+        branch.train(4, tmp_path / "b")
+        assert resumed.manager.load_checkpoint(tmp_path / "a")
+        assert resumed.train(6, tmp_path / "a") == branch.train(6, tmp_path / "b") == plain_weights(6)
+    assert steps_in(tmp_path / "a") == steps_in(tmp_path / "b") == [4, 6] and not endings
 
 
 def test_by_default_no_checkpoint_is_removed(tmp_path):

@@ -29,6 +29,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.io_queue import IoQueue
+from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.core.launch.backends.base import AgentCommand, Backend
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
@@ -163,9 +164,8 @@ class SlurmNodesBackend(Backend):
     def _order(self, host: str, command: AgentCommand) -> None:
         wanted = without_job(command.host_environment())
         inherited = without_job(os.environ)
-        inherited.pop(
-            launch_file.VARIABLE, None
-        )  # The launcher's parent sets it, so the nodes' steps lack it.
+        for name in (launch_file.VARIABLE, DEFAULT_AUTOSAVE_VARIABLE):
+            inherited.pop(name, None)  # The launcher's parent sets it, so the nodes' steps lack it.
         changes = {name: wanted.get(name) for name, _ in wanted.items() ^ inherited.items()}
         log = command.log_of(host).with_suffix(".0.log")
         order = Order(uuid.uuid4().hex, command.words(host, shared_folder=True)[1:], changes, str(log))

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -110,6 +111,43 @@ def test_an_owner_that_answers_keeps_the_folder_although_its_claim_never_changes
         folder.launch(holder("second"), Cached(folder.storage))
     assert folder.now_s < 10 and folder.names() == ["first0-replica_0.json"]
     assert first.check() and not folder.losses
+
+
+def test_a_copy_of_a_live_owners_folder_is_taken_over(folder):
+    original = folder.root = f"{folder.root}/original"
+    first, _ = folder.launch(holder("first", ip="127.0.0.1"))
+    claim = ".torchft_plus/owner/first0-replica_0.json"
+    folder.root = f"{original}-copy"
+    folder.storage.write_record(
+        f"{folder.root}/{claim}", folder.storage.read_record(f"{original}/{claim}", 9999)
+    )
+    second, _ = folder.launch(holder("second"))
+    assert first.check() and second.check() and not folder.losses
+
+
+@pytest.mark.parametrize("folder", ["disk"], indirect=True)
+@pytest.mark.parametrize("original", ["the same", "not visible", "on another mount"])
+def test_an_owner_keeps_what_may_be_its_folder_under_another_path(folder, tmp_path, monkeypatch, original):
+    def stat(path, real=os.stat, **options):
+        if not str(path).startswith(str(tmp_path / "a")):
+            return real(path, **options)
+        if original == "not visible":
+            raise FileNotFoundError(path)
+        return SimpleNamespace(st_dev=-1, st_ino=-1)
+
+    folder.root = str(tmp_path / "a")
+    folder.launch(holder("first", ip="127.0.0.1"))
+    folder.alive.clear()
+    folder.root = str(tmp_path / "b")
+    with monkeypatch.context() as patch:
+        if original == "the same":
+            (tmp_path / "b").mkdir()
+            (tmp_path / "b/.torchft_plus").symlink_to(tmp_path / "a/.torchft_plus")
+        else:
+            shutil.copytree(tmp_path / "a", tmp_path / "b")
+            patch.setattr(os, "stat", stat)
+        with pytest.raises(FolderInUse, match=r"/a on first-host: .* remove \S*/b/.torchft_plus/owner$"):
+            folder.launch(holder("second"))
 
 
 @pytest.mark.parametrize("at_its_port", ["nothing", "a frozen process", "another launch"])

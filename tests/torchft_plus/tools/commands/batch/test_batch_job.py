@@ -86,6 +86,7 @@ def test_a_failed_query_does_not_mean_that_the_nodes_are_gone(monkeypatch):
 def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_path, monkeypatch):
     calls = []
     monkeypatch.setenv("TORCHFT_PLUS_CHAIN", "7")
+    monkeypatch.setenv("TORCHFT_PLUS_DEFAULT_AUTOSAVE", "")
     monkeypatch.setattr(signal, "signal", lambda *_: None)
     monkeypatch.setattr(Launches, "call", lambda _, words, *__, **___: calls.append(words) or 143)
     options = argparse.Namespace(folder=str(tmp_path), max_jobs=1, share_autosave=True)
@@ -94,6 +95,7 @@ def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_p
         Launches(options, ["run.toml"]).train(name, print)
     named = [f"--fault_tolerance.autosave={tmp_path}/7-1/autosave" in words for words in calls]
     assert named == [False, False, True, True]
+    assert os.environ["TORCHFT_PLUS_DEFAULT_AUTOSAVE"] == f"{tmp_path}/7-1/autosave"
 
 
 @pytest.mark.parametrize(("status", "retries"), [(75, decisions.MAX_RETRIES), (1, 0), (2, 0), (9, 0)])
