@@ -302,7 +302,7 @@ GUESSES = (
         "A function in torchtitan's config is told from another by its name, bytecode, defaults and closure.",
         if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in called code.**",
         files="titan/training/unfinished.py",
-        marks="bytecode closures",
+        marks="bytecode closures walk",
     ),
     Entry(
         "Frames give the stacks of a hang, and the line or the object that a message names.",

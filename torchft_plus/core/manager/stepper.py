@@ -301,9 +301,8 @@ class Stepper:
         """See ``Manager.finish_step``."""
         if not self._manager.in_step:
             raise ManagerError("finish_step() was called without start_step()")
-        observed = {
-            name: number for source in self._job.parts.observers for name, number in source.notes().items()
-        }
+        observers = self._job.parts.vote_observers
+        observed = {name: number for source in observers for name, number in source.notes().items()}
         try:
             reducers = [one for one in self._status.attached if isinstance(one, GradientReducer)]
             self._job.step.notes.read_from_gpu(partial(examine_ahead, reducers))
@@ -328,10 +327,10 @@ class Stepper:
             # The script gets only its own scalars back.
             outcome = replace(outcome, scalars=sums)
             self._status.last_outcome = outcome
-        for observer in self._job.parts.observers:
+        for observer in observers:
             observer.step_finished(outcome)
         if outcome.applied:
-            for observer in self._job.parts.observers:
+            for observer in observers:
                 observer.step_committed(outcome, notes)
         if outcome.contributed:
             imported.report()

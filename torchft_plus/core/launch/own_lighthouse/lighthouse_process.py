@@ -42,7 +42,7 @@ def quorum_arguments(run: RunFile) -> list[str]:
 def _may_get_rival(cluster: ClusterOptions) -> bool:
     """Return whether another launcher may adopt the run, and start its Lighthouse, while this one is alive."""
     # Within one SLURM job the launchers follow one another on one node, and each Lighthouse dies with its launcher.
-    is_within_job = cluster.backend == "slurm" and not cluster.slurm_job
+    is_within_job = "slurm_job" in cluster.traits.keys and not cluster.slurm_job
     return cluster.adopt and not is_within_job
 
 
