@@ -51,7 +51,8 @@ class FaultTolerantTrainer(FaultTolerantMixin, Trainer):
 
     def build_checkpointer(self, **options: Any) -> Any:
         """See the mixin."""
-        config = type(self.config.checkpoint)(enable=True, **options)
+        job: Any = self.config
+        config = type(job.checkpoint)(enable=True, **options)
         return config.build(base_folder="", **self.checkpointed_parts())
 
     def tokens_of(self, labels: torch.Tensor) -> int:
