@@ -32,8 +32,10 @@ def run_through_the_kill(file: Path, tmp_path: Path, more: str = "") -> tuple[Ev
 
 @pytest.mark.smoke
 def test_a_shipped_run_survives_its_kill(tmp_path: Path) -> None:
-    _, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu.toml", tmp_path)
-    assert starts == ["zygote"] and not list(tmp_path.rglob(".metadata"))
+    summary, starts, _ = run_through_the_kill(ROOT / "configs/llama3_debug_cpu.toml", tmp_path)
+    assert starts == ["zygote"]
+    (saved,) = tmp_path.rglob(".metadata")  # The job has no checkpointer, and the stop has saved it.
+    assert saved.match(f"unfinished-*/step-{summary['steps']}/.metadata")
 
 
 def a_standby_takes_over_under_fsdp_and_the_stop_saves_the_last_step(tmp_path: Path) -> None:
