@@ -23,7 +23,8 @@ _RETURN = {"start": "started_s", "quorum": "in_quorum_s", "fetched": "has_state_
 
 def _launch(bed: Bed, name: str, job: Job, chaos: Sequence[Keys]) -> Launched:
     folder = bed.folder / name
-    keys = job.keys(folder, bed.assets) | job.launch_keys(bed.gpus) | {"launch.stop_grace_s": 1}
+    ends_at_once = {"launch.stop_grace_s": 1, "checkpointer": False}
+    keys = job.keys(folder, bed.assets) | job.launch_keys(bed.gpus) | ends_at_once
     return Launched(write_run_file(folder, keys, chaos), bed.environment)
 
 

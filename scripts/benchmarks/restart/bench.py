@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -56,6 +57,9 @@ def measure(options: Namespace) -> Result:
     planned = [(program, *way) for program in programs for way in ways if _applies(way[0], program)]
     for program, name, checkout, more in counted(planned, "row"):
         arguments, groups = programs[program]
+        shutil.rmtree(
+            scratch / "dump", ignore_errors=True
+        )  # The run would continue from the last row's save.
         with closing(_Run(checkout, [*arguments, *more], groups, scratch / f"{program}-{name}")) as run:
             if (program, name) == ("patched", "zygote"):
                 run.await_second_zygote()
