@@ -137,7 +137,8 @@ def test_an_elastic_batch_counts_over_the_groups_that_the_run_starts_with() -> N
 
 
 def test_a_job_can_be_made_for_a_model_that_only_the_cluster_has() -> None:
-    assert main(["kubernetes", DEMO, "--image", "image", "--model.name", "ours", "--no-check"]) == 0
+    volume = ["--data-claim", "data", "--job.dump_folder", "/data/run"]
+    assert main(["kubernetes", DEMO, "--image", "image", "--model.name", "ours", "--no-check", *volume]) == 0
 
 
 @pytest.mark.parametrize("newer", [0, 1])

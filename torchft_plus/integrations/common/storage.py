@@ -121,7 +121,8 @@ class Storage:
 
         def write(save: RunningSave) -> None:
             if staging is not None and not options.get("local"):
-                staging.path = Path(on_all_ranks(self._services.group.exchange, lambda: str(staging.path))[0])
+                own: Staging = staging  # Its path asks the storage, which may fail on one rank.
+                staging.path = Path(on_all_ranks(self._services.group.exchange, lambda: str(own.path))[0])
             write_files(save)
             if not save.is_writer:
                 return
