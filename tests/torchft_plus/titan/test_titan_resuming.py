@@ -32,6 +32,7 @@ from torchft_plus.titan import export
 from torchft_plus.titan.__main__ import main
 from torchft_plus.titan.metrics.tensorboard_sink import TensorBoardSink
 from torchft_plus.titan.training.checkpoint_origin import saved_head_in
+from torchft_plus.titan.training.step_keeper import StepKeeper
 
 pytestmark = [
     pytest.mark.titan,
@@ -264,9 +265,10 @@ def test_a_seed_checkpoint_needs_no_lighthouse_and_is_no_fallback_for_a_damaged_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disabled", "async"])
-def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode):
+def test_a_full_disk_costs_one_checkpoint_and_not_the_run(job, mode, monkeypatch):
     (full := FOLDER / "step-2").mkdir(parents=True)
     (full / "__0_0.distcp").symlink_to("/dev/full")
+    monkeypatch.setattr(StepKeeper, "make_room", lambda *_: False)  # It would remove the link as a leftover.
     (unfinished := FOLDER / "step-1").mkdir()  # Another group may still be writing it.
     group = job.train(4, saving(2), f"--checkpointer.async_mode={mode}")
     (failure,) = group.events("not_saved")

@@ -10,9 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from torch.distributed.checkpoint.api import CheckpointException
+
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.streams.checked_reader import CheckedReader
 from torchft_plus.core.data.streams.reader_state import from_stored, stored_attributes, stored_metric_rows
 from torchft_plus.core.manager.job.run_record import of_whole_run
+from torchft_plus.core.manager.job.saves.storage_errors import cause_of
 from torchft_plus.titan.training.checkpoint import READERS, SavedHead
 from torchft_plus.titan.training.checkpoint_origin import texts_in
 from torchft_plus.titan.training.data import lag_entry, lag_of
@@ -82,7 +86,14 @@ class SavedRanks:
 
     def _read(self, ranks: Sequence[int]) -> list[RankEntry]:
         keys = {rank: f"train_state.{READERS}{rank}" for rank in ranks if rank not in self._entries}
-        texts = texts_in(self._path, keys.values()) if keys and self._path else {}
+        try:
+            texts = texts_in(self._path, keys.values()) if keys and self._path else {}
+        # Only this rank knows of the error, so the group could not agree on an older checkpoint.
+        except CheckpointException as error:
+            raise ConfigError(
+                f"the data positions in {self._path} cannot be read ({cause_of(error)}): launch again, or select an"
+                " older checkpoint with load_step."
+            ) from error
         self._entries |= {rank: RankEntry.from_text(texts.get(key)) for rank, key in keys.items()}
         return [self._entries[rank] for rank in ranks]
 
