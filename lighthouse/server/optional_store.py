@@ -1,6 +1,6 @@
 """A store that the Lighthouse does without, once it fails or hangs (rule L1).
 
-Only a Lighthouse that no other can replace may use it, because only the store tells it of a successor. Whoever restarts
+Only a Lighthouse that no other can replace may use it, because it detects a successor only in the store. Code that restarts
 that Lighthouse must not give it the outdated store again, so that it asks the members for the quorum (rule R2).
 """
 

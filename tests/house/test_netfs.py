@@ -1,4 +1,4 @@
-"""The tests' network file system misbehaves as it is told to, for each host separately."""
+"""The tests' network file system produces the configured faults, for each host separately."""
 
 import errno
 import os

@@ -299,7 +299,7 @@ GUESSES = (
         marks="WATCHED_READS",
     ),
     Entry(
-        "A function in torchtitan's config is told from another by its name, bytecode, defaults and closure.",
+        "A function in torchtitan's config is identified by its name, bytecode, defaults and closure.",
         if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in called code.**",
         files="titan/training/unfinished.py",
         marks="bytecode closures walk",

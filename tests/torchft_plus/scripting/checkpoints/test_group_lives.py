@@ -179,7 +179,7 @@ class Run:
 
     def _on_all(self, action):
         running = [host.submit(action, host) for host in self._hosts]
-        assert not futures.wait(running, 60).not_done, "progress: a group stands still"
+        assert not futures.wait(running, 60).not_done, "progress: a group is stalled"
         return [one.result() for one in running]
 
     def _saved(self, anywhere=False):
