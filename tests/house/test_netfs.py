@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support import netfs
+from support import forks, netfs
 
 pytestmark = netfs.needs_fuse
 
@@ -61,3 +61,16 @@ def test_a_process_on_a_host_whose_mount_hangs_can_be_killed(server):
         finally:
             process.kill()
     assert os.listdir(server.folder) == []
+
+
+def test_a_fork_has_the_mounts_of_its_parent_wherever_its_server_was_started(tmp_path):
+    script = tmp_path / "mounts.py"
+    script.write_text("import os; print(os.readlink('/proc/self/ns/mnt'))")
+
+    def mounts_of_a_fork():
+        command = [sys.executable, str(script)]
+        return forks.run(command, preload=("errno",), timeout=60, capture_output=True, text=True).stdout.strip()
+
+    with netfs.serving(tmp_path / "shared"):
+        assert mounts_of_a_fork() == os.readlink("/proc/thread-self/ns/mnt")
+    assert mounts_of_a_fork() == os.readlink("/proc/thread-self/ns/mnt")

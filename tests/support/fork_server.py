@@ -27,7 +27,6 @@ FINALIZE = "FORKS_FINALIZE"
 _SET_PDEATHSIG = 1
 _SET_CHILD_SUBREAPER = 36
 _GET_CHILD_SUBREAPER = 37
-_CLONE_NEWNET = 0x40000000
 _ORDER_BYTES = 1 << 17
 _DEADLINE_S = 600
 """The first order waits for the imports."""
@@ -59,6 +58,7 @@ def order(channel, arguments, environment, streams, folder=None, network=None):
         "environment": dict(environment),
         "folder": os.path.abspath(folder or "."),
         "network": network,
+        "mounts": f"/proc/{os.readlink('/proc/thread-self')}/ns/mnt",
     }
     reply, theirs = new_channel()
     with reply, _adopting:
@@ -95,11 +95,13 @@ def serve(channel):
     # This precedes the second fork, in which a native library may read its variables again.
     os.environ.clear()
     os.environ.update(fields["environment"])
+    # The server may have been started by a test with mounts of its own, which hide later network namespaces.
+    if os.readlink(fields["mounts"]) != os.readlink("/proc/self/ns/mnt"):
+        _enter(fields["mounts"], os.CLONE_NEWNS)
     _become_child_of(fields["parent"], *descriptors)
     os.chdir(fields["folder"])
     if fields["network"]:
-        with open(fields["network"], "rb") as file:
-            assert _libc.setns(file.fileno(), _CLONE_NEWNET) == 0
+        _enter(fields["network"], os.CLONE_NEWNET)
     _repeat_start_up(inherited_paths)
     with quick_exit():
         _run(fields["arguments"])
@@ -139,6 +141,11 @@ def quick_exit():
         with contextlib.suppress(OSError, ValueError):  # The program has closed it.
             stream.flush()
     os._exit(0)
+
+
+def _enter(namespace, kind):
+    with open(namespace, "rb") as file:
+        os.setns(file.fileno(), kind)
 
 
 def _become_child_of(parent, reply, *streams):
