@@ -122,9 +122,11 @@ def read(
     """
     line = split(arguments)
     if line.file is None:
-        run = RunFile.from_document(Path(), apply_overrides({}, line.own))
+        run = RunFile.from_document(Path(), apply_overrides({}, line.own), launches=False)
     else:
-        run = RunFile.read(line.file, line.own, may_be_empty=bool(line.function or line.theirs))
+        run = RunFile.read(
+            line.file, line.own, may_be_empty=bool(line.function or line.theirs), launches=False
+        )
     named = any((section, key) == ("fault_tolerance", "replica_id") for section, key, _ in line.own)
     table = run.fault_tolerance if named else _named_by_launcher(run.fault_tolerance, environment)
     if environment.get(STOCK_VARIABLE):

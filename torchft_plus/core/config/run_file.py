@@ -388,9 +388,18 @@ class RunFile:
 
     @classmethod
     def read(
-        cls, path: Path, overrides: Sequence[Override], *, may_be_empty: bool = False, text: str | None = None
+        cls,
+        path: Path,
+        overrides: Sequence[Override],
+        *,
+        may_be_empty: bool = False,
+        text: str | None = None,
+        launches: bool = True,
     ) -> "RunFile":
-        """Like ``load``, with overrides that are already parsed. ``text`` replaces the file's."""
+        """Like ``load``, with overrides that are already parsed. ``text`` replaces the file's.
+
+        Without ``launches``, the reader starts no groups, and so is not refused for what only a launcher could not do.
+        """
         text = _text_of(path) if text is None else text
         document = apply_overrides(read_document(path, text), overrides)
         if is_stored_copy(path):
@@ -399,12 +408,17 @@ class RunFile:
             raise ConfigError(
                 f"{path} is empty: a run file needs at least [fault_tolerance] with enable = true."
             )
-        run = cls.from_document(path, document, overrides)
+        run = cls.from_document(path, document, overrides, launches=launches)
         return run if path == NO_FILE else replace(run, text=text)
 
     @classmethod
     def from_document(
-        cls, path: Path, document: Mapping[str, Any], overrides: Sequence[Override] = ()
+        cls,
+        path: Path,
+        document: Mapping[str, Any],
+        overrides: Sequence[Override] = (),
+        *,
+        launches: bool = True,
     ) -> "RunFile":
         """Check a parsed document to which ``overrides`` have been applied. Raises ConfigError."""
         for name, table in document.items():
@@ -438,7 +452,9 @@ class RunFile:
         )
         _check_fault_tolerance(run.fault_tolerance)
         if run.has_launch:
-            run = _check_launch(run, "lighthouse" in document)
+            run = _with_group_size(run)
+            if launches:
+                run = _check_launch(run, "lighthouse" in document)
         elif run.chaos:
             raise ConfigError("[[chaos]] needs a [launch] table, because the launcher injects the faults.")
         unused = unused_keys(document, path.name, run.fault_tolerance, run.launch.is_local)
@@ -554,18 +570,10 @@ def check_address(name: str, address: str, least_port: int = 1) -> None:
         )
 
 
-def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
-    """Check [launch] against the other tables, and fill in the values that follow from it."""
-    if run.launch.http_bind == "off":
-        run = replace(run, launch=replace(run.launch, http_bind=""))
+def _with_group_size(run: RunFile) -> RunFile:
+    """Take the number of groups from [launch]. Groups that are started without the launcher read it there too."""
     table = run.fault_tolerance
     launch = run.launch
-    binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
-    for name, bind in (
-        binds | {"lighthouse.http_bind": run.lighthouse.http_bind.removesuffix("off")}
-    ).items():
-        if bind:
-            check_address(name, bind, least_port=0)
     if launch.most_replicas < launch.replicas:
         raise ConfigError(
             f"launch.max_replicas ({launch.max_replicas}) is less than launch.replicas ({launch.replicas}): raise it."
@@ -576,6 +584,23 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
             f"fault_tolerance.group_size is {table.group_size}, but launch.{key} is {launch.most_replicas}: "
             "leave group_size out, or make them equal."
         )
+    complete = replace(table, group_size=launch.most_replicas)
+    _check_fault_tolerance(complete)
+    return replace(run, fault_tolerance=complete)
+
+
+def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
+    """Check that a launcher can start this run, and respell the values that only it reads."""
+    if run.launch.http_bind == "off":
+        run = replace(run, launch=replace(run.launch, http_bind=""))
+    table = run.fault_tolerance
+    launch = run.launch
+    binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
+    for name, bind in (
+        binds | {"lighthouse.http_bind": run.lighthouse.http_bind.removesuffix("off")}
+    ).items():
+        if bind:
+            check_address(name, bind, least_port=0)
     # Unless a key names the mode, only a script's loop shows it. The launcher then warns.
     has_known_mode = table.batching.needs_constant or launch.front_end is TORCHTITAN
     if launch.restarts.on_slow != "report" and has_known_mode and table.batch_mode == "constant":
@@ -626,6 +651,4 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
     entries = tuple(map(respell_chaos, run.chaos))
     workers = {worker for pool in launch.workers for worker in pool.names}
     check_targets(entries, set(run.all_replica_ids), workers, launch.ranks_per_replica, not table.lighthouse)
-    complete = replace(table, group_size=launch.most_replicas)
-    _check_fault_tolerance(complete)
-    return replace(run, fault_tolerance=complete, chaos=entries)
+    return replace(run, chaos=entries)
