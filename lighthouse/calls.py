@@ -63,7 +63,7 @@ def fetch_status(
         LighthouseUnreachable: no answer within ``timeout_s``.
     """
     request = pb.StatusRequest(job_id=job_id or "").SerializeToString()
-    reply = _call(address, STATUS, request, timeout_s, security or Security(), wait)
+    reply = _call(address, STATUS, request, timeout_s, security, wait)
     return pb.StatusReply.FromString(reply)
 
 
@@ -93,7 +93,7 @@ def report_exit(
     request = pb.ReportExitRequest(job_id=job_id, process=wire.process_out(process))
     if finish is not None:
         request.finish.CopyFrom(pb.Finish(step=finish.step, writer=finish.writer))
-    reply = _call(address, REPORT_EXIT, request.SerializeToString(), timeout_s, security or Security(), wait)
+    reply = _call(address, REPORT_EXIT, request.SerializeToString(), timeout_s, security, wait)
     return pb.ReportExitReply.FromString(reply).known
 
 
@@ -111,7 +111,7 @@ def exchange_events(
             left.popleft()
         events = wire.events_out(wire.Events(0, batch))
         request = pb.TellRequest(job_id=job_id, events=events, takes_orders=not left).SerializeToString()
-        reply = _call(address, TELL, request, timeout_s, security or Security(), wait=False)
+        reply = _call(address, TELL, request, timeout_s, security, wait=False)
         if not left:
             return list(pb.TellReply.FromString(reply).orders)
 
@@ -143,7 +143,7 @@ def tell_events_of(
             repeated=earlier,
         )
         earlier = None
-        _call(address, TELL, request.SerializeToString(), timeout_s, security or Security(), wait=False)
+        _call(address, TELL, request.SerializeToString(), timeout_s, security, wait=False)
         number += len(batch)
         for _ in batch:
             left.popleft()
@@ -158,7 +158,7 @@ def fetch_report(
 ) -> dict[str, Any]:
     """Return a job's report (docs/monitoring.md). ``job_id`` may be empty if the Lighthouse has only one job."""
     request = pb.StatusRequest(job_id=job_id).SerializeToString()
-    reply = _call(address, REPORT, request, timeout_s, security or Security(), wait=False)
+    reply = _call(address, REPORT, request, timeout_s, security, wait=False)
     return json.loads(zlib.decompress(pb.ReportReply.FromString(reply).deflated_json))
 
 
@@ -167,9 +167,7 @@ def give_order(
 ) -> str:
     """Send "drain" to one group or "stop" to all, and return the Lighthouse's confirmation message."""
     request = pb.ActRequest(job_id=job_id, action=order, replica_id=replica_id).SerializeToString()
-    return pb.ActReply.FromString(
-        _call(address, ACT, request, _ORDER_CALL_S, security or Security(), wait=False)
-    ).sentence
+    return pb.ActReply.FromString(_call(address, ACT, request, _ORDER_CALL_S, security, wait=False)).sentence
 
 
 def exchange_weights(
@@ -198,14 +196,15 @@ def fetch_stacks(address: str, job_id: str, *, security: Security | None = None)
 
 def _ask_launcher(address: str, request: pb.ActRequest, security: Security | None) -> str:
     timeout_s = _SCALE_S * (address.count(",") + 1)  # ``_call`` divides it among the addresses.
-    reply = _call(address, ACT, request.SerializeToString(), timeout_s, security or Security(), wait=False)
+    reply = _call(address, ACT, request.SerializeToString(), timeout_s, security, wait=False)
     return pb.ActReply.FromString(reply).sentence
 
 
 def _call(
-    address: str, method: str, request: bytes, timeout_s: float, security: Security, wait: bool = True
+    address: str, method: str, request: bytes, timeout_s: float, security: Security | None, wait: bool = True
 ) -> bytes:
-    """Try each address in turn, and return the first reply."""
+    """Try each address in turn, and return the first reply. The default ``security`` is the environment's."""
+    security = Security.resolve() if security is None else security
     end_s = time.monotonic() + timeout_s
     while True:
         try:

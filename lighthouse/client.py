@@ -194,7 +194,7 @@ class LighthouseClient:
             ends.
         progress: Returns the progress to send with each heartbeat.
         timeouts: The heartbeat interval and timeout to use until the Lighthouse sends its own.
-        security: This process's token and certificate.
+        security: This process's token and certificate. Default: the environment's.
         on_limits: Called with the Lighthouse's settings at the start of each stream.
         dialer: Creates the streams.
     """
@@ -214,7 +214,8 @@ class LighthouseClient:
         on_limits: Callable[[wire.Limits], None] = lambda limits: None,
         dialer: type[Dialer] = Dialer,
     ) -> None:
-        self._dialer = dialer(address, security or Security())
+        self._security = Security.resolve() if security is None else security
+        self._dialer = dialer(address, self._security)
         self.address = address
         self.connected = False
         self.last_heard = self._dialer.now_s()
@@ -236,7 +237,6 @@ class LighthouseClient:
         self._own_timeout_ms = timeouts.timeout_ms
         self._on_limits = on_limits
         self._greeted = asyncio.Event()
-        self._security = security or Security()
         self._was_connected = False
         self._session_number = 0
         self._stream: _Stream | None = None

@@ -33,8 +33,9 @@ from lighthouse.common.unauthenticated import raise_descriptor_limit
 from lighthouse.core.interface import CoreConfig
 from lighthouse.page.listener import DashboardListener
 from lighthouse.rpc import DEFAULT_PORT
-from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon, require_guard
+from lighthouse.server.daemon import DEFAULT_TICK_MS, BindError, LighthouseDaemon
 from lighthouse.server.election import Offer
+from lighthouse.server.guard import lighthouse_security
 from lighthouse.server.kv_store import SCHEMES, open_kv_store
 from lighthouse.server.optional_store import OptionalStore
 from lighthouse.server.relay import Relay
@@ -71,7 +72,7 @@ _NUMBERS: list[tuple[str, int | None, str]] = [
 
 _DESCRIPTION = """\
 Run a Lighthouse, which decides which replica groups train together, and serves the dashboard and metrics.
-Managers of torchft 0.2.0 can use it too, as a job of their own (`torchft`), unless a token is set.
+Managers of torchft 0.2.0 can use it too, as a job of their own (`torchft`), if you pass --insecure.
 Subcommands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead and stop."""
 
 
@@ -109,7 +110,7 @@ def make_parser() -> Parser:
         "--insecure",
         action="store_true",
         default=os.environ.get(f"{PREFIX}INSECURE") == "1",
-        help="listen beyond loopback without token or TLS: anyone who can reach the port can take over the run",
+        help="require no token, as torchft's managers need: anyone who can reach the port can take over the run",
     )
     # For the launcher, which knows that no other Lighthouse serves its run, and that restarts this one without the store.
     parser.add_argument("--optional-store", action="store_true", help=argparse.SUPPRESS)
@@ -142,10 +143,10 @@ def serve(options: argparse.Namespace) -> int:
     if _has_lease_store(options):
         # A Service may have sent a member's last attempt to the old pod, where it hangs for the heartbeat timeout.
         config = replace(config, restart_grace_ms=config.restart_grace_ms + timeouts.heartbeat_timeout_ms)
-    security = Security.resolve()
-    require_guard(options.bind, security, options.insecure)  # A standby may listen too.
+    parse_address(options.bind)
     if options.http_bind not in ("", OFF):
-        require_guard(options.http_bind, security, options.insecure)
+        parse_address(options.http_bind)
+    security = lighthouse_security(None, options.insecure)
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s lighthouse: %(message)s")
     for name in sorted(name for name in os.environ if name.startswith(PREFIX)):
         logger.warning("using %s=%s from the environment, unless a flag overrides it", name, os.environ[name])
@@ -193,10 +194,10 @@ def _report_dropped_store(events: EventLog, reason: str) -> None:
 async def _run(
     config: CoreConfig, storage: Storage, events: EventLog, options: argparse.Namespace, security: Security
 ) -> None:
-    daemon = LighthouseDaemon(config, storage, events, options.quorum_tick_ms, security)
+    daemon = LighthouseDaemon(config, storage, events, options.quorum_tick_ms, security, options.insecure)
     # Standbys connect over the cluster's network. In an IPv6 cluster, the default route of IPv4 is not on it.
     neighbor = os.environ["KUBERNETES_SERVICE_HOST"] if _has_lease_store(options) else ""
-    server = await daemon.start(options.bind, insecure=options.insecure, neighbor=neighbor)
+    server = await daemon.start(options.bind, neighbor=neighbor)
     listener = _open_dashboard(daemon, options, security)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -237,7 +238,9 @@ def _open_dashboard(
     if not (bind := _http_bind(options)):
         return None
     try:
-        listener = DashboardListener(bind, daemon, security)
+        listener = DashboardListener(
+            bind, daemon, replace(security, token="") if options.insecure else security
+        )
     except OSError as error:
         logger.warning("cannot serve the dashboard at %s (%s): pass another --http-bind", bind, error)
         return None

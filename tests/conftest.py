@@ -4,7 +4,9 @@ import atexit
 import gc
 import multiprocessing
 import os
+import shutil
 import sys
+import tempfile
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -12,7 +14,7 @@ from support.fork_server import FINALIZE, hide_heap, quick_exit
 from support.seeding import RANDOM_SEED
 
 import torchft_plus.core.process.heap  # noqa: F401 - For hide_heap().
-from lighthouse.common import io_queue
+from lighthouse.common import io_queue, user_state
 
 pytest_plugins = [
     "support.costs",
@@ -76,7 +78,7 @@ def keep_exit_status():
 
 @pytest.fixture
 def own_state_folder(tmp_path_factory, monkeypatch):
-    """Keep the results of ``verify`` and of rehearsals out of the user's home folder."""
+    """Start without the token, and without the results of ``verify`` and of rehearsals, that other tests share."""
     folder = tmp_path_factory.mktemp("state")
     monkeypatch.setenv("XDG_STATE_HOME", str(folder))
     return folder
@@ -88,8 +90,17 @@ def full_shutdown(monkeypatch):
     monkeypatch.setenv(FINALIZE, "1")
 
 
+def _leave_users_state(config):
+    """Give the test run a state folder, and so a token, of its own. Workers and children inherit it."""
+    folder = os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(prefix="test-state-")
+    config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+    user_state.user_token()  # Otherwise a test that injects faults into file calls might be the first to ask.
+
+
 def pytest_configure(config):
-    """Hide the warnings that torch and torchdata give about their own code."""
+    if not hasattr(config, "workerinput"):
+        _leave_users_state(config)
+    # Hide the warnings that torch and torchdata give about their own code.
     for start in (
         "'set_vital' is",
         "Sparse CSR tensor support",

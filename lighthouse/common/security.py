@@ -3,7 +3,7 @@
 Each process has one :class:`Security`, read from the environment and, in ``torchft_plus``, the run file's
 ``[security]``:
 
-- *token*: a shared secret that is never sent (see ``challenge``). It keeps out other runs and port scanners.
+- *token*: a shared secret that is never sent (see ``challenge``). If none is given, it is the user's (see ``user_state``).
 - *TLS*: mutual. Client and server each present a certificate from the run's CA. Addresses change with every
 restart, so the server's certificate must carry the fixed name ``tls_name`` instead of a host name.
 """
@@ -23,6 +23,7 @@ from pathlib import Path
 
 from lighthouse.common.deadlines import HANDSHAKE_S
 from lighthouse.common.text_files import decode, read_bounded
+from lighthouse.common.user_state import NoUserToken, user_token
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,8 @@ _READ_ONLY_TOKEN = re.compile(r"read-only\.[0-9a-f]{64}")
 
 WRONG_TOKEN = (
     "the token is missing or wrong: give every process of the run the same "
-    f"{TOKEN_VARIABLE} or {VARIABLES['token_file']} (security.token_file in the run file)"
+    f"{TOKEN_VARIABLE} or {VARIABLES['token_file']} (security.token_file in the run file). "
+    "Without one, only processes of one user that share a home folder have the same token"
 )
 _SAME_TLS = (
     f"give every process of the run {VARIABLES['tls_cert']}, {VARIABLES['tls_key']} and {VARIABLES['tls_ca']} "
@@ -76,7 +78,7 @@ class Tls:
 
 @dataclass(frozen=True, slots=True)
 class Security:
-    """A process's credentials, which it also requires of its peers. The default is no authentication."""
+    """A process's credentials, which it also requires of its peers. Without a token, a run uses the user's."""
 
     token: str = field(default="", repr=False)
     tls: Tls | None = None
@@ -87,32 +89,15 @@ class Security:
     ) -> Security:
         """Read the settings from ``environment`` (default: ``os.environ``), falling back to ``table``.
 
+        If neither has a token, it is the one that all processes of this user share.
+
         Args:
             table: the run file's ``[security]``: keys of ``VARIABLES``; an empty string is the same as no key.
 
         Raises:
             SecurityError: a file is missing, malformed or world-readable, or only part of TLS is set.
         """
-        env = os.environ if environment is None else environment
-        settings = {key: _setting(key, env, table or {}) for key in VARIABLES}
-        token = env.get(TOKEN_VARIABLE, "").strip()
-        if token and env.get(VARIABLES["token_file"]):
-            raise SecurityError(
-                f"{TOKEN_VARIABLE} and {VARIABLES['token_file']} are both set: set one of them"
-            )
-        where = TOKEN_VARIABLE
-        if not token and settings["token_file"][1]:
-            where, path = settings["token_file"]
-            token = _read_secret(Path(path), where).strip()
-            if not token:
-                raise SecurityError(
-                    f"{where}: {path} is empty: write the token into it (openssl rand -hex 32)"
-                )
-        if token and not _TOKEN.fullmatch(token):
-            raise SecurityError(
-                f"{where} is not a valid token: use 16 to 512 letters, digits or ._~+/=- (openssl rand -hex 32)"
-            )
-        return cls(token, _resolve_tls(settings))
+        return with_token(given_security(environment, table))
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that pass these settings to a child process."""
@@ -149,6 +134,38 @@ class Security:
         """Describe whether the token and TLS are enabled, for logs."""
         token = "token" if self.token else "no token"
         return f"{token}, {'TLS' if self.tls is not None else 'no TLS'}"
+
+
+def given_security(
+    environment: Mapping[str, str] | None = None, table: Mapping[str, str] | None = None
+) -> Security:
+    """Like ``Security.resolve``, but the token is empty if none is given."""
+    env = os.environ if environment is None else environment
+    settings = {key: _setting(key, env, table or {}) for key in VARIABLES}
+    token = env.get(TOKEN_VARIABLE, "").strip()
+    if token and env.get(VARIABLES["token_file"]):
+        raise SecurityError(f"{TOKEN_VARIABLE} and {VARIABLES['token_file']} are both set: set one of them")
+    where = TOKEN_VARIABLE
+    if not token and settings["token_file"][1]:
+        where, path = settings["token_file"]
+        token = _read_secret(Path(path), where).strip()
+        if not token:
+            raise SecurityError(f"{where}: {path} is empty: write the token into it (openssl rand -hex 32)")
+    return Security(token and _checked(token, where), _resolve_tls(settings))
+
+
+def with_token(security: Security | None) -> Security:
+    """Return ``security``, by default the environment's, with the user's token if it has none. Raises SecurityError."""
+    security = given_security() if security is None else security
+    if security.token:
+        return security
+    try:
+        path, token = user_token()
+    except NoUserToken as error:
+        raise SecurityError(
+            f"{error}, or give every process of the run the same {TOKEN_VARIABLE} (openssl rand -hex 32)"
+        ) from error
+    return replace(security, token=_checked(token, f"the text of {path}"))
 
 
 def without_security(environment: Mapping[str, str]) -> dict[str, str]:
@@ -205,6 +222,14 @@ def describe_tls_error(error: ssl.SSLError) -> str:
             f"from the authority that the other side has in {VARIABLES['tls_ca']}"
         )
     return f"the TLS handshake failed: {error.reason or error}"
+
+
+def _checked(token: str, where: str) -> str:
+    if not _TOKEN.fullmatch(token):
+        raise SecurityError(
+            f"{where} is not a valid token: use 16 to 512 letters, digits or ._~+/=- (openssl rand -hex 32)"
+        )
+    return token
 
 
 def _setting(key: str, environment: Mapping[str, str], table: Mapping[str, str]) -> tuple[str, str]:

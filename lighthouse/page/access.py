@@ -21,14 +21,14 @@ class Right(IntEnum):
 
 
 def page_token(security: Security, *, write: bool) -> str:
-    """Return the dashboard's read or write token; empty if the run has no token."""
+    """Return the dashboard's read or write token."""
     purpose = b"page, write" if write else b"page, read"
-    return security.token and hmac.digest(security.token.encode(), purpose, "sha256").hex()[:40]
+    return hmac.digest(security.token.encode(), purpose, "sha256").hex()[:40]
 
 
 def right_of(security: Security, authorization: str) -> Right:
     """Return the access level that an ``Authorization`` header grants."""
-    if not security.token:
+    if not security.token:  # The Lighthouse was started with --insecure.
         return Right.WRITE
     shown = authorization.encode(errors="replace")
     for right in (Right.WRITE, Right.READ):

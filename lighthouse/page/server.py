@@ -173,7 +173,7 @@ class _Page:
     def _require(self, request: web.Request, wanted: Right) -> Right:
         # Prevents DNS rebinding, in which another site resolves its own name to 127.0.0.1.
         if self._is_local and not self._security.guarded and not is_loopback(request.url.host or ""):
-            raise web.HTTPForbidden(text="Without a token, the dashboard is served to localhost only.")
+            raise web.HTTPForbidden(text="With --insecure, the dashboard is served to localhost only.")
         right = right_of(self._security, request.headers.get("Authorization", ""))
         if right is Right.NONE:
             raise web.HTTPUnauthorized(text=_NO_TOKEN, headers={"WWW-Authenticate": "Bearer"})

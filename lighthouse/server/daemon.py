@@ -40,7 +40,7 @@ from lighthouse.common.messages import (
     QuorumRequest,
     Retired,
 )
-from lighthouse.common.security import TOKEN_VARIABLE, Security
+from lighthouse.common.security import Security
 from lighthouse.common.unauthenticated import descriptor_limit
 from lighthouse.common.versions import OLDEST_PROTOCOL, trainer_too_old
 from lighthouse.core.clock import RunningClock, tick_and_gap_ms
@@ -59,7 +59,7 @@ from lighthouse.core.interface import (
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.history.report import report_of
 from lighthouse.pb import lighthouse_pb2 as pb
-from lighthouse.rpc import DIRECT_ADDRESS, SERVER_OPTIONS, SERVICE, is_loopback, server_credentials
+from lighthouse.rpc import DIRECT_ADDRESS, SERVER_OPTIONS, SERVICE, server_credentials
 from lighthouse.server.barrier_servicer import BarrierServicer
 from lighthouse.server.guard import Context, TokenGuard
 from lighthouse.server.health import Health
@@ -127,6 +127,7 @@ class LighthouseDaemon:
         events: EventLog,
         tick_ms: int = DEFAULT_TICK_MS,
         security: Security | None = None,
+        insecure: bool = False,
     ) -> None:
         # The "host:port" under which others can reach it, once it listens.
         self.address = ""
@@ -140,6 +141,8 @@ class LighthouseDaemon:
         self._storage = storage
         self._events = events
         self._security = security or Security()
+        # Whether callers need no token.
+        self._insecure = insecure or not self._security.token
         # The open jobs. A job is added once its epoch is claimed in the store, and is never removed.
         self._jobs: dict[str, Job] = {}
         self._weights = WeightsService(self._now_ms)
@@ -176,16 +179,15 @@ class LighthouseDaemon:
         hold_ms = 2 * config.timeouts.heartbeat_interval_ms
         self._torchft = TorchftService(self._torchft_job, self._handle_torchft, hold_ms, self._stopping)
 
-    async def start(self, bind: str, *, insecure: bool = False, neighbor: str = "") -> grpc.aio.Server:
+    async def start(self, bind: str, *, neighbor: str = "") -> grpc.aio.Server:
         """Listen on ``bind`` ("host:port", port 0 chooses one). See ``reachable_host`` for ``neighbor``.
 
         Raises:
-            ValueError: ``bind`` is invalid, or is not loopback without token or TLS, unless ``insecure`` allows that.
+            ValueError: ``bind`` is invalid.
             BindError: the address cannot be bound.
         """
         host, port = parse_address(bind)
         security = self._security
-        require_guard(bind, security, insecure)
         server = self._build_server()
         await self._health.set_serving(is_serving=True)
         try:
@@ -202,17 +204,19 @@ class LighthouseDaemon:
         self._events.emit("listening", address=self.address)
         place = join_address(host, port)
         logger.info("listening on %s, reachable at http://%s (%s)", place, self.address, security.describe())
-        if not security.guarded and not is_loopback(host):
-            logger.warning("anyone who can reach %s can use this Lighthouse: set %s", place, TOKEN_VARIABLE)
+        if self._insecure and security.tls is None:
+            logger.warning(
+                "this Lighthouse is insecure: anyone who can reach %s can take over its runs", place
+            )
         return server
 
     def _build_server(self) -> grpc.aio.Server:
         """Return a gRPC server with all handlers, which does not listen yet."""
-        guard = TokenGuard(self._security)
+        guard = TokenGuard(self._security, insecure=self._insecure)
         # Reserve file descriptors for the store and the logs.
         max_connections = max(8, descriptor_limit() - RESERVED_DESCRIPTORS)
         options = [*SERVER_OPTIONS, ("grpc.max_allowed_incoming_connections", max_connections)]
-        if self._security.token:
+        if not self._insecure:
             options.append(("grpc.max_connection_idle_ms", round(1000 * OPENING_DEADLINE_S)))
         server = grpc.aio.server(options=options)
         handlers = {
@@ -783,15 +787,6 @@ def _version_conflict(job: Job, opening: wire.Open) -> str | None:
 
 def _is_outsider(job: Job, process: Process) -> bool:
     return isinstance(job.core, QuorumCore) and job.core.is_outsider(process)
-
-
-def require_guard(bind: str, security: Security, insecure: bool) -> None:
-    """Raise ValueError if ``bind`` is invalid, or is not loopback without token or TLS and not ``insecure``."""
-    if not (is_loopback(parse_address(bind)[0]) or security.guarded or insecure):
-        raise ValueError(
-            f"anyone who can reach {bind} could take over the run: give all its processes the same {TOKEN_VARIABLE}"
-            " (openssl rand -hex 32), bind to 127.0.0.1, or pass --insecure on a network that you trust"
-        )
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

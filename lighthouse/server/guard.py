@@ -10,7 +10,7 @@ import grpc
 import grpc.aio
 
 from lighthouse.common.challenge import Challenger
-from lighthouse.common.security import WRONG_TOKEN, Security
+from lighthouse.common.security import WRONG_TOKEN, Security, SecurityError, given_security, with_token
 from lighthouse.common.unauthenticated import RejectedCallers
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -19,22 +19,37 @@ from lighthouse.rpc import SERVICE
 logger = logging.getLogger(__name__)
 
 TORCHFT_HAS_NO_TOKEN = (
-    "this Lighthouse requires a token, which torchft's managers cannot send: give them their own Lighthouse without a token "
-    "on a private network, or train with torchft_plus"
+    "this Lighthouse requires a token, which torchft's managers cannot send: start it with --insecure "
+    "(insecure=True for LighthouseServer) on a network that you trust, or train with torchft_plus"
 )
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[[Any, Context], Awaitable[Any]]
 
 
+def lighthouse_security(security: Security | None, insecure: bool) -> Security:
+    """Like ``with_token``, but an ``insecure`` Lighthouse also starts where the user can have no token."""
+    given = given_security() if security is None else security
+    try:
+        return with_token(given)
+    except SecurityError as error:
+        if not insecure:
+            raise
+        logger.warning("only torchft's managers can use this Lighthouse: %s", error)
+        return given
+
+
 class TokenGuard:
-    """Rejects calls that do not prove the token with UNAUTHENTICATED. Accepts all calls if no token is set.
+    """Rejects calls that do not prove the token with UNAUTHENTICATED.
+
+    With ``insecure`` it also accepts calls that claim no token. It still proves its own to callers that have one, so no
+    client ever has to trust a server without a proof.
 
     The health service is exempt, because an orchestrator's probe has no token and learns nothing about the run.
     """
 
-    def __init__(self, security: Security, service: str = SERVICE) -> None:
-        self._open = not security.token
+    def __init__(self, security: Security, service: str = SERVICE, *, insecure: bool = False) -> None:
+        self._open = insecure or not security.token
         self._read_only_token = security.read_only().token
         self._challenger = Challenger(security.token, service)
         self._refusals = RejectedCallers(logger, "a caller")

@@ -67,7 +67,7 @@ def routes_to(offer: Offer, bind: str, http_bind: str) -> dict[str, str]:
     routes = {bind: offer.address}
     if http_bind and offer.http_port:
         routes[http_bind] = join_address(host, offer.http_port)
-    # A Lighthouse on loopback may have no token, so it must not become reachable from elsewhere.
+    # A Lighthouse on loopback may be insecure, so it must not become reachable from elsewhere.
     is_private = is_loopback(host)
     return {
         own: target for own, target in routes.items() if is_loopback(parse_address(own)[0]) or not is_private

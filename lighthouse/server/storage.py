@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import os
 import sqlite3
 import threading
 from collections.abc import Generator
@@ -22,6 +21,7 @@ from lighthouse.common import wire
 from lighthouse.common.deadlines import STORE_S
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
+from lighthouse.common.user_state import state_folder
 from lighthouse.core.interface import FinishedRun, Record
 from lighthouse.migrations.store import upgrade
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -274,19 +274,9 @@ def finished_in(value: Any) -> FinishedRun | None:
     return FinishedRun(int(quorum_id), int(step), attempts)
 
 
-def state_folder() -> Path:
-    """Return our part of the user's folder for state (XDG). Raises StorageError."""
-    state = os.environ.get("XDG_STATE_HOME")
-    try:
-        folder = Path(state) if state else Path.home() / ".local" / "state"
-    except RuntimeError as error:
-        raise StorageError("this user has no home folder: set XDG_STATE_HOME") from error
-    return folder / "torchft_plus"
-
-
 def default_path(port: int) -> Path:
     """Return the store of a Lighthouse on ``port``, in the ``state_folder``. Raises StorageError."""
     try:
         return state_folder() / f"lighthouse-{port}.sqlite"
-    except StorageError as error:
+    except OSError as error:
         raise StorageError("this user has no home folder for the store: give --store FILE") from error

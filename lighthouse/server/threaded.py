@@ -15,6 +15,7 @@ from lighthouse.common.security import Security
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
 from lighthouse.core.interface import CoreConfig
 from lighthouse.server.daemon import DEFAULT_TICK_MS, LighthouseDaemon
+from lighthouse.server.guard import lighthouse_security
 from lighthouse.server.storage import MemoryStorage, SqliteStorage, Storage
 
 logger = logging.getLogger(__name__)
@@ -35,9 +36,9 @@ class LighthouseServer:
         timeout_ms: How long a group may stall the others before it is evicted.
         store: The SQLite file for the last quorum. Default: keep it in memory.
         events: The event log. Default: the folder in ``TORCHFT_PLUS_EVENTS``.
-        security: The token and TLS settings. Default: read them from the environment.
-        insecure: Allow listening beyond loopback without a token or TLS. Otherwise, with neither of them,
-            "[::]:0" binds to loopback and logs a warning.
+        security: The token and TLS settings. Default: read them from the environment. Without a token, it is the user's.
+        insecure: Also serve callers without the token, such as torchft's managers. Anyone who can reach the port can
+            then take over the run.
 
     Raises:
         ValueError: If a setting is invalid.
@@ -72,15 +73,9 @@ class LighthouseServer:
             CoreConfig(min_replicas, expected_replicas, timeouts=timeouts),
             **{name: value for name, value in given.items() if value is not None},
         )
-        self._security = Security.resolve() if security is None else security
+        self._security = lighthouse_security(security, insecure)
         self._insecure = insecure
         self._bind = bind
-        if bind == "[::]:0" and not (insecure or self._security.guarded):
-            self._bind = "127.0.0.1:0"
-            logger.warning(
-                'LighthouseServer(bind="[::]:0") listens on 127.0.0.1 only, because it has no token or TLS. For other'
-                ' hosts, set TORCHFT_PLUS_TOKEN in every process or pass insecure=True; else pass bind="127.0.0.1:0"'
-            )
         self._ready: concurrent.futures.Future[tuple[LighthouseDaemon, asyncio.AbstractEventLoop]]
         self._ready = concurrent.futures.Future()
         arguments = (config, store, events, quorum_tick_ms or DEFAULT_TICK_MS)
@@ -123,7 +118,7 @@ class LighthouseServer:
                 logger.exception("the Lighthouse stopped because of an error")
 
     async def _serve(self, config: CoreConfig, storage: Storage, events: EventLog, tick_ms: int) -> None:
-        daemon = LighthouseDaemon(config, storage, events, tick_ms, self._security)
-        server = await daemon.start(self._bind, insecure=self._insecure)
+        daemon = LighthouseDaemon(config, storage, events, tick_ms, self._security, self._insecure)
+        server = await daemon.start(self._bind)
         self._ready.set_result((daemon, asyncio.get_running_loop()))
         await daemon.serve(server)

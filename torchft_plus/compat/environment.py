@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import importlib.machinery
-import os
 import shlex
 import sys
 import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
-from lighthouse import cli, serving
+from lighthouse import cli
 from lighthouse.common import ownership, strict_paths
-from lighthouse.common.security import Security
-from lighthouse.rpc import DEFAULT_PORT
 
 _MARK = "# Written by `python -m torchft_plus.compat --install`. `--uninstall` removes it."
 _MODULE = f"""{_MARK}
@@ -68,16 +65,5 @@ def uninstall() -> list[Path]:
 
 
 def lighthouse(arguments: Sequence[str]) -> int:
-    """Run a Lighthouse as ``torchft_lighthouse``. Without a token or an address, it serves only this machine."""
-    flags = {word.partition("=")[0] for word in arguments}
-    variables = {f"{serving.PREFIX}BIND", f"{serving.PREFIX}INSECURE"}
-    if flags.isdisjoint({"--bind", "--insecure", "-h", "--help"}) and variables.isdisjoint(os.environ):
-
-        def serve_locally() -> int:
-            if Security.resolve().guarded:
-                return cli.dispatch(list(arguments))
-            print("listening on this machine only: set TORCHFT_PLUS_TOKEN to serve others", file=sys.stderr)
-            return cli.dispatch([*arguments, "--bind", f"127.0.0.1:{DEFAULT_PORT}"])
-
-        return cli.guarded(serve_locally)
+    """Run a Lighthouse as ``torchft_lighthouse``. Commands that an earlier release has installed call this too."""
     return cli.main(arguments)

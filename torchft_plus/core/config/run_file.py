@@ -18,7 +18,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from lighthouse.common.addresses import IN_FILE, NAME_RULE, is_address, is_name
-from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security, SecurityError
+from lighthouse.common.security import (
+    TOKEN_VARIABLE,
+    VARIABLES,
+    Security,
+    SecurityError,
+    given_security,
+    with_token,
+)
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.communicators.backends import AUTO, BACKENDS, needs_gpu
 from torchft_plus.core.config import toml_file
@@ -232,6 +239,13 @@ class SecurityTable:
 
     def resolve(self, environment: Mapping[str, str]) -> Security:
         """Read the files and return the credentials. Environment variables override the table. Raises ConfigError."""
+        try:
+            return with_token(self.given(environment))
+        except SecurityError as error:
+            raise ConfigError(f"{error}.") from error
+
+    def given(self, environment: Mapping[str, str]) -> Security:
+        """Like ``resolve``, but the token is empty instead of the user's if none is given."""
         table: dict[str, str] = {f.name: getattr(self, f.name) for f in fields(self)}
         for key in ("token_file", "tls_cert", "tls_key", "tls_ca"):
             # A rank gets its token and certificates from the environment, and may be unable to expand these paths.
@@ -240,7 +254,7 @@ class SecurityTable:
             )
             table[key] = Expander(environment, bool(is_overridden)).path(table[key], f"security.{key}")
         try:
-            return Security.resolve(environment, table)
+            return given_security(environment, table)
         except SecurityError as error:
             raise ConfigError(f"{error}.") from error
 

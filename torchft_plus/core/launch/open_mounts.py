@@ -8,12 +8,10 @@ import tempfile
 from pathlib import Path
 
 from lighthouse.common import ownership
-from lighthouse.common.security import TOKEN_VARIABLE
 
 WARNING = (
     "WARNING: the run folder's mount lets every user of this machine change its files. If others use the machine, name"
-    " another launch.folder (on Kubernetes, pass --run-claim). No token is stored there, so commands such as `top` need"
-    f" {TOKEN_VARIABLE} to be set for them and for the run."
+    " another launch.folder (on Kubernetes, pass --run-claim)."
 )
 
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
 from lighthouse.common.deadlines import START_S
-from lighthouse.common.security import Security, SecurityError
+from lighthouse.common.security import Security, SecurityError, with_token
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.communicators.bind import numeric
 from torchft_plus.core.config.autosave_location import expand_autosave
@@ -152,7 +152,7 @@ class Settings(Options):
         if min_replica_size < 1:
             raise SettingsError(f"min_replica_size is {min_replica_size}: it must be at least 1")
         try:
-            security = Security.resolve(env) if security is None else security
+            security = Security.resolve(env) if security is None else with_token(security)
         except SecurityError as error:
             raise SettingsError(str(error)) from error
         given_bind = bind_host or env.get("TORCHFT_PLUS_BIND")

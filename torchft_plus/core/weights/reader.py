@@ -29,7 +29,7 @@ from lighthouse.common.addresses import (
     route_to,
 )
 from lighthouse.common.messages import Head
-from lighthouse.common.security import Security
+from lighthouse.common.security import Security, with_token
 from lighthouse.pb import lighthouse_pb2 as pb
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.state.errors import StateError, UnsupportedStateError
@@ -156,7 +156,7 @@ class WeightReader:
             raise ValueError(f"timeout_s is {timeout_s}: give 1 to 86400 seconds")
         if target is not None:
             self._target_tensors(target)
-        self._security = (Security.resolve() if security is None else security).read_only()
+        self._security = with_token(security).read_only()
         self._host = numeric(host) if (host := os.environ.get(BIND_VARIABLE)) else ""
         self._serves = serve
         self._timeout_s = timeout_s

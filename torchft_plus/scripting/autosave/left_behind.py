@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
-from lighthouse.server.storage import StorageError, state_folder
+from lighthouse.common.user_state import state_folder
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.autosave_location import escape_autosave
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
@@ -38,7 +38,7 @@ class LeftBehind:
         """Return the folder that the same command has left, or an empty string."""
         try:
             folder = os.readlink(self._link())
-        except (OSError, StorageError):
+        except OSError:
             return ""  # The run that could not store the link has said what to do.
         return folder if _may_have_record(folder) else ""
 
@@ -58,7 +58,7 @@ class LeftBehind:
             link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             ownership.remove_own(link, within=link.parent)
             link.symlink_to(folder)
-        except (OSError, StorageError):
+        except OSError:
             return [f"The run has left an autosave. To resume from it, {advice}"]
         return [
             f"The same command continues from the run's autosave. If you change it or its script, {advice}"

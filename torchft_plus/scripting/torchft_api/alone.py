@@ -12,9 +12,7 @@ from __future__ import annotations
 import atexit
 import functools
 import ipaddress
-import json
 import os
-import secrets
 import sys
 from dataclasses import replace
 from datetime import timedelta
@@ -22,7 +20,6 @@ from datetime import timedelta
 from torch.distributed import DistError, TCPStore
 
 from lighthouse.common.addresses import join_address, parse_address, route_to
-from lighthouse.common.security import Security
 from torchft_plus.core.manager.settings import Settings, SettingsError
 from torchft_plus.core.manager.start import group_store
 from torchft_plus.core.process import deadlines
@@ -36,7 +33,7 @@ def with_own_lighthouse(settings: Settings) -> Settings:
     """
     if settings.group_world_size == 1:
         host = "127.0.0.1"
-        found = _serve(settings, "127.0.0.1")
+        port = _serve(settings, "127.0.0.1")
     else:
         store = group_store.connect(settings)
         host = parse_address(settings.store_address)[0]
@@ -44,15 +41,13 @@ def with_own_lighthouse(settings: Settings) -> Settings:
             host = listens_at = "127.0.0.1"
         else:
             listens_at = "::" if ":" in host else "0.0.0.0"
-        found = _agree(settings, store, listens_at)
+        port = _agree(settings, store, listens_at)
     if settings.group_rank == 0:
         _announce()
-    port, token = found
     return replace(
         settings,
         lighthouse_address=join_address(host, port),
         bind_host=settings.bind_host or route_to(host, port),
-        security=Security(token, settings.security.tls),
     )
 
 
@@ -65,14 +60,17 @@ def _is_one_host(settings: Settings, master: str) -> bool:
         return False
 
 
-def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, str]:
-    """Wait until all ranks run alone, and return the result of rank 0's ``_serve``."""
+def _agree(settings: Settings, store: TCPStore, listens_at: str) -> int:
+    """Wait until all ranks run alone, and return the port of rank 0's Lighthouse.
+
+    Anyone can read the store, so the token never goes through it. Each rank has the given one, or the user's.
+    """
     rank = settings.group_rank
     ranks = range(settings.group_world_size)
     # The store outlives a Manager, and torchrun's outlives a restart.
     prefix = f"torchft_plus/alone/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '')}"
     prefix += f"/{store.add(f'{prefix}/count/{rank}', 1)}"
-    store.set(f"{prefix}/{rank}", "" if rank else json.dumps(_serve(settings, listens_at)))
+    store.set(f"{prefix}/{rank}", "" if rank else str(_serve(settings, listens_at)))
     try:
         with group_store.naming_the_wait(settings, "the other ranks of its group to create their Managers"):
             store.wait([f"{prefix}/{peer}" for peer in ranks], timedelta(seconds=deadlines.RANKS_MEET_S))
@@ -81,21 +79,22 @@ def _agree(settings: Settings, store: TCPStore, listens_at: str) -> tuple[int, s
             f"rank {rank} has no Lighthouse address, but not all ranks of its group have joined it in running without"
             " one: create a Manager on every rank, and set TORCHFT_LIGHTHOUSE on all of them or on none"
         ) from error
-    port, token = json.loads(store.get(f"{prefix}/0"))
-    return port, token
+    return int(store.get(f"{prefix}/0"))
 
 
-def _serve(settings: Settings, host: str) -> tuple[int, str]:
-    """Start the Lighthouse, and return its port and token."""
+def _serve(settings: Settings, host: str) -> int:
+    """Start the Lighthouse, and return its port."""
     # Imported here, since no other rank needs the server.
     from lighthouse.server.threaded import LighthouseServer
 
-    security = replace(settings.security, token=settings.security.token or secrets.token_hex(32))
     server = LighthouseServer(
-        join_address(host, 0), expected_replicas=1, timeout_ms=settings.timeouts.timeout_ms, security=security
+        join_address(host, 0),
+        expected_replicas=1,
+        timeout_ms=settings.timeouts.timeout_ms,
+        security=settings.security,
     )
     atexit.register(server.shutdown)
-    return parse_address(server.address())[1], security.token
+    return parse_address(server.address())[1]
 
 
 @functools.cache

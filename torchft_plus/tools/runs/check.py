@@ -61,7 +61,7 @@ def check(
     # Another interpreter has other packages, and in a container it also has other programs and files.
     hosts_differ = run.launch.cluster.host_python not in ("", sys.executable)
     if run.has_launch:
-        run.security.resolve(os.environ)
+        run.security.given(os.environ)
         try:
             _check_program(run)
         except ConfigError as error:

@@ -25,7 +25,7 @@ from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.deadlines import HUNG_WRITE_S, LOG_CLOSE_S
 from lighthouse.common.io_queue import flush_all
 from lighthouse.common.log_file import LIMIT_VARIABLE
-from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
+from lighthouse.common.security import Security, without_security
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
@@ -96,14 +96,14 @@ def make_folder(run: RunFile) -> Path:
 
 
 def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) -> Security:
-    """Return the run's credentials. If it starts its own Lighthouse and has no token, write a new one to the run folder.
+    """Return the run's credentials. If none is given, its token is a new one in the run folder, or else the user's.
 
     Raises:
-        ConfigError: an external Lighthouse rejects the credentials, or a cluster run with one has none.
+        ConfigError: an external Lighthouse rejects the credentials, or the token cannot be stored.
     """
-    security = run.security.resolve(environment)
     address = run.fault_tolerance.lighthouse
     if address:
+        security = run.security.resolve(environment)
         try:
             fetch_status(
                 address,
@@ -116,24 +116,16 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
             raise ConfigError(f"{error}.") from error
         except LighthouseUnreachable:
             pass  # The Lighthouse may start later. The groups wait for it.
-        if not (security.guarded or run.launch.is_local):
-            raise ConfigError(
-                "without a token, anyone who reaches the launcher could pose as a host: give it and the Lighthouse the same"
-                f" {TOKEN_VARIABLE} (openssl rand -hex 32)."
-            )
         return security
+    security = run.security.given(environment)
     if security.token:
         return security
-    if open_mounts.is_on_open_mount(folder):
-        if run.launch.cluster.adopt or run.launch.cluster.traits.user_starts_agents:
-            raise ConfigError(
-                f"the mount of launch.folder {folder} would show the run's token to every user: set {TOKEN_VARIABLE}"
-                " (openssl rand -hex 32), or name a folder on another mount."
-            )
-        return replace(security, token=secrets.token_hex(32))
     path = folder / TOKEN_FILE
     if run.launch.cluster.adopt and strict_paths.exists(path):
         return replace(run.security, token_file=escape(str(path))).resolve(environment)
+    # Agents that the user starts cannot be handed a new token, and an open mount would show it to everyone.
+    if run.launch.cluster.traits.user_starts_agents or open_mounts.is_on_open_mount(folder):
+        return run.security.resolve(environment)
     security = replace(security, token=secrets.token_hex(32))
     try:
         with os.fdopen(

@@ -17,8 +17,8 @@ from enum import StrEnum
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.user_state import state_folder
 from lighthouse.history.programs import Programs
-from lighthouse.server.storage import StorageError, state_folder
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.updates import project_files
 from torchft_plus.core.launch.updates.program import entry_point
@@ -67,7 +67,7 @@ class Results:
         try:
             stored = json.loads(self._path().read_bytes())
             return validated(Result, stored) if stored["format"] == _FORMAT else None
-        except (OSError, StorageError, ValueError, LookupError, TypeError):
+        except (OSError, ValueError, LookupError, TypeError):
             return None
 
     def store(self, finding: Finding | None, tool: str, programs: Programs) -> list[str]:
@@ -83,7 +83,7 @@ class Results:
         result = Result(finding, source, self.launcher_parts, rank_parts, [*self._run.launch.stock_command])
         try:
             self._write(result)
-        except (OSError, StorageError) as error:
+        except OSError as error:
             return [f"Later launches will not know this result, because it cannot be stored: {error}."]
         return []
 

@@ -23,13 +23,10 @@ class LauncherPage:
     """A ``DashboardSource``. Its own thread serves the reports that the supervisor's thread builds.
 
     Raises:
-        ConfigError: ``bind`` cannot be listened on, or would be publicly accessible.
+        ConfigError: ``bind`` cannot be listened on.
     """
 
     def __init__(self, bind: str, job_id: str, security: Security) -> None:
-        # Imported here, because a launcher without this page does not need the daemon's modules.
-        from lighthouse.server.daemon import require_guard
-
         self._job_id = job_id
         self._due_s = 0.0
         self._history = RunHistory()
@@ -40,7 +37,6 @@ class LauncherPage:
             target=lambda: asyncio.run(self._serve(bind, security, opened)), daemon=True
         )
         try:
-            require_guard(bind, security, insecure=False)
             self._thread.start()
             opened.result(deadlines.LISTEN_S)
         except (OSError, ValueError) as error:
@@ -79,7 +75,7 @@ class LauncherPage:
     async def _serve(self, bind: str, security: Security, opened: concurrent.futures.Future[None]) -> None:
         try:
             listener = DashboardListener(bind, self, security)
-        except OSError as error:
+        except (OSError, ValueError) as error:
             opened.set_exception(error)
             return
         opened.set_result(None)

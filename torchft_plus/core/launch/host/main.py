@@ -34,7 +34,7 @@ from lighthouse.common.addresses import (
 from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
-from lighthouse.common.security import Security
+from lighthouse.common.security import Security, without_security
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch import deadlines, launch_record
 from torchft_plus.core.launch.clock import LoopClock
@@ -129,6 +129,8 @@ class _Service:
         bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
         self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
+        # With another HOME in launch.env, a rank would not find the user's token.
+        environment = without_security(environment) | self._security.environment()
         self._hello = pb.HostHello(
             host=host,
             session=uuid.uuid4().hex,

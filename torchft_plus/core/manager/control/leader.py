@@ -52,9 +52,7 @@ from lighthouse.common.messages import (
     Up,
 )
 from lighthouse.common.reservations import Code, Reservation, warning_fields
-from lighthouse.common.security import TOKEN_VARIABLE
 from lighthouse.common.wire import Limits, Order
-from lighthouse.rpc import is_loopback
 from torchft_plus.core.manager.control.alarm import Alarm
 from torchft_plus.core.manager.control.control_thread import RENDEZVOUS_POLL_MS, ControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
@@ -272,12 +270,6 @@ class LeaderControlThread(ControlThread):
             self._address,
             security.describe(),
         )
-        if not security.guarded and not is_loopback(self._settings.bind_host):
-            logger.warning(
-                "anyone who can reach %s can send messages to this run and read its state: set %s",
-                self._settings.bind_host,
-                TOKEN_VARIABLE,
-            )
 
     def _connect_to_lighthouse(self) -> None:
         """Connect to the Lighthouse, once every rank has registered its state."""

@@ -55,7 +55,7 @@ class StateServer(SnapshotStore):
             requires ``advertise``.
         advertise: The host that readers should connect to. Defaults to the host of ``bind``.
         transfer_stall_ms: A reader is disconnected if it accepts no data, or less than 1 MiB, for this long.
-        security: The credentials that readers must present. Defaults to none.
+        security: The credentials that readers must present. Default: the environment's, with the user's token if it has none.
         second_host: An additional host to listen on, with a free port.
         transport: A transport to offer in addition to HTTP.
 
@@ -93,7 +93,7 @@ class StateServer(SnapshotStore):
         relay = relay_of(registry)
         self._acceptor = Acceptor(
             listeners,
-            security or Security(),
+            Security.resolve() if security is None else security,
             lambda stream: RelaySession(stream, relay, ReaderSession(stream, self, transport)),
             lambda: self.stall_ms,
         )

@@ -40,7 +40,7 @@ class Connection:
     Args:
         address: "host:port" of the server.
         stall_ms: Timeout for connecting and for every wait for data.
-        security: The credentials to present.
+        security: The credentials to present. Default: the environment's.
         patience: Multiplies the timeout for data. The kernel accepts a connection even for a paused server, so a
             longer wait for that would only hide an unreachable one.
 
@@ -52,7 +52,7 @@ class Connection:
     def __init__(
         self, address: str, stall_ms: int, security: Security | None = None, patience: int = 1
     ) -> None:
-        self._security = security or Security()
+        self._security = Security.resolve() if security is None else security
         self._stall_s = patience * stall_ms / 1000
         self._host = address
         host, port = parse_address(address)
