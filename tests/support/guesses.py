@@ -299,8 +299,8 @@ GUESSES = (
         marks="WATCHED_READS",
     ),
     Entry(
-        "A function in torchtitan's config is identified by its name, bytecode, defaults and closure.",
-        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in called code.**",
+        "A TorchTitan job is identified by its config, with its functions' bytecode and closures, and the user's imported files.",
+        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in installed packages, in data files, or in code that is imported during training.**",
         files="titan/training/unfinished.py",
         marks="bytecode closures walk",
     ),

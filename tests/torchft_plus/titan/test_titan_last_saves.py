@@ -13,6 +13,7 @@ from torchft_plus.core.config.options import FAULT_STEP_VARIABLE
 from torchft_plus.core.manager.job.folders import holders, owner
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.process import loaded_program
 from torchft_plus.titan.training import unfinished
 
 pytestmark = [pytest.mark.titan, pytest.mark.torchtitan("0.4", "0.5")]
@@ -60,6 +61,25 @@ def test_a_job_with_other_settings_starts_anew_and_keeps_the_others_save(job):
     assert any(str(folder) in one["text"] for one in other.events("warning"))
     folder.rename("dump/checkpoint")
     assert first_step(job.train(4, "--optim.max_norm=0.5", saving(9))) == 3
+
+
+@pytest.mark.parametrize(
+    ("edited", "first"),
+    [("def scale(x):\n    return x * 3\n", 1), ("def scale(x):\n    return x * 2  # A note.\n", 3)],
+)
+def test_a_job_continues_a_save_only_if_its_code_is_unchanged(job, monkeypatch, edited, first):
+    def import_in_a_new_process(text):
+        Path("layers.py").write_text(text)
+        monkeypatch.setattr(loaded_program, "_parts", {})
+        monkeypatch.setattr(loaded_program, "_numbers", {})
+        loaded_program._note_source("layers", Path("layers.py").absolute())
+
+    loaded_program.note_modules()
+    monkeypatch.setattr(loaded_program, "_rewrites", {})
+    import_in_a_new_process("def scale(x):\n    return x * 2\n")
+    job.train(4, faults={2: sigterm})
+    import_in_a_new_process(edited)
+    assert first_step(job.train(4)) == first
 
 
 def test_a_job_that_finishes_leaves_the_save_of_a_live_launch_of_the_same_command(job, monkeypatch):

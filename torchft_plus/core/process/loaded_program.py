@@ -108,6 +108,12 @@ def fingerprint() -> dict[str, str]:
     return dict(_parts)
 
 
+def code_of_sources() -> dict[str, str]:
+    """Return a digest of each source file that has been imported. Comments and empty lines do not count."""
+    note_modules()
+    return {label: _parts[label].partition("|")[2] for label in _numbers}
+
+
 def numbers_in_sources() -> dict[str, str]:
     """Return a digest of the numeric literals in each source file of the last ``fingerprint``."""
     return dict(_numbers)

@@ -58,8 +58,8 @@ class LastSaves(StepObserver):
             text = f"the same job has ended unfinished before, and continues: remove {name} to start over"
         elif found:
             text = (
-                f"a job with other settings has left its last step in {without_password(found[0])}, and this one starts"
-                " anew. To continue from there, enable checkpoints and move the newest step-N into their folder"
+                f"a job with other settings or code has left its last step in {without_password(found[0])}, and this one"
+                " starts from step 0. To continue from there, enable checkpoints and move the newest step-N into their folder"
             )
         else:
             return

@@ -1,7 +1,7 @@
 """The folder in which a job without a checkpointer leaves its last step, if it ends before it has finished.
 
 Nobody has asked for that save, and many jobs share the default ``dump_folder``. So the folder's name has a digest of the
-settings, and only a job with the same ones continues from it.
+settings and of the user's code, and only a job with the same ones continues from it.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from torchft_plus.core.manager.job.saves.storage import storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import retried
 from torchft_plus.core.manager.settings import Settings
 from torchft_plus.core.process.command import digest
+from torchft_plus.core.process.loaded_program import code_of_sources
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE, is_verifying
 from torchft_plus.titan.config import TitanConfig
 
@@ -59,7 +60,8 @@ def folder_for(plugin: TitanConfig, config: Any) -> str:
     trained = {field.name for field in dataclasses.fields(config)} - _NOT_TRAINED
     table = plugin.fault_tolerance
     layout = [plugin.group_size, plugin.group_ranks, table.batch_mode, table.windows]
-    text = repr(_plain([plugin.function, layout, {name: getattr(config, name) for name in trained}]))
+    values = {name: getattr(config, name) for name in trained}
+    text = repr(_plain([plugin.function, layout, values, code_of_sources()]))
     return os.path.join(base if "://" in base else os.path.abspath(base), _PREFIX + digest(text))
 
 
