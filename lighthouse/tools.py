@@ -7,15 +7,16 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
 from lighthouse.calls import fetch_stacks, fetch_status, give_order, report_exit, scale
 from lighthouse.common import strict_paths
-from lighthouse.common.addresses import IN_FILE, candidates, join_address, parse_address
+from lighthouse.common.addresses import IN_FILE, candidates, is_address, join_address, parse_address
 from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, identifier, seconds, whole
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
@@ -80,10 +81,35 @@ def add_place(parser: Parser, positional: bool = True) -> None:
     )
 
 
-def _parser(command: str, description: str, positional: bool = True) -> Parser:
+def _parser(command: str, description: str) -> Parser:
     parser = Parser(command, description, f"{SECURITY}\n\n{STATUSES}")
-    add_place(parser, positional)
+    add_place(parser)
     return parser
+
+
+class _ParserWithOperands(Parser):
+    """For a command with further arguments. The folder or address may precede or follow them, and is known by its form."""
+
+    def __init__(self, command: str, description: str, operands: str) -> None:
+        usage = f"%(prog)s [FOLDER|ADDRESS] {operands} [options]"
+        super().__init__(command, description, f"{SECURITY}\n\n{STATUSES}", usage=usage)
+        add_place(self, positional=False)
+
+    def read(self, words: Sequence[str]) -> argparse.Namespace:
+        if not any(word.partition("=")[0] == "--address" for word in words):
+            for index, (before, word) in enumerate(pairwise(["", *words])):
+                if before not in ("--job-id", "--job_id") and _is_place(word):
+                    return super().read([*words[:index], f"--address={word}", *words[index + 1 :]])
+        return super().read(words)
+
+
+def _is_place(word: str) -> bool:
+    """Return whether ``word`` is an address or a path. A bare name must be a run folder, since groups have folders too."""
+    if not word or word.startswith("-"):
+        return False
+    if is_address(word) or "/" in word or "," in word:
+        return True
+    return any(strict_paths.exists(Path(word, name)) for name in (ADDRESS_FILE, "events"))
 
 
 def _status_parser() -> Parser:
@@ -158,22 +184,25 @@ def _stacks(options: argparse.Namespace) -> int:
     return GOOD
 
 
-def _action_parser(command: str, description: str, of_group: bool) -> Parser:
-    parser = _parser(command, description, positional=False)
-    if of_group:
-        parser.add_argument("replica_id", type=identifier, help="the group, such as replica_1")
+def _with_confirmation(parser: Parser) -> Parser:
     parser.add_argument("--yes", "-y", action="store_true", help="skip the confirmation prompt")
     return parser
 
 
+def _group_parser(command: str, description: str, operands: str = "replica_id") -> Parser:
+    parser = _with_confirmation(_ParserWithOperands(command, description, operands))
+    parser.add_argument("replica_id", type=identifier, help="the group, such as replica_1")
+    return parser
+
+
 def _mark_dead_parser() -> Parser:
-    parser = _action_parser("mark-dead", _MARK_DEAD, of_group=True)
+    parser = _group_parser("mark-dead", _MARK_DEAD, "replica_id [incarnation]")
     parser.add_argument("incarnation", nargs="?", default="", help="default: the one in the last quorum")
     return parser
 
 
 def _scale_parser() -> Parser:
-    parser = _action_parser("scale", _SCALE, of_group=False)
+    parser = _with_confirmation(_ParserWithOperands("scale", _SCALE, "N"))
     parser.add_argument("replicas", type=whole, metavar="N", help="the new number of groups")
     return parser
 
@@ -245,14 +274,14 @@ COMMANDS = {
     "stacks": Command("show where each rank is in its code", lambda: _parser("stacks", _STACKS), _stacks),
     "drain": Command(
         "take a group off its hosts",
-        lambda: _action_parser("drain", _DRAIN, of_group=True),
+        lambda: _group_parser("drain", _DRAIN),
         lambda options: _order(options, "drain", f"Drain {options.replica_id}?"),
     ),
     "scale": Command("change the number of groups of a running job", _scale_parser, _scale),
     "mark-dead": Command("confirm that a lost group is dead", _mark_dead_parser, _mark_dead),
     "stop": Command(
         "stop a run at a checkpoint",
-        lambda: _action_parser("stop", _STOP, of_group=False),
+        lambda: _with_confirmation(_parser("stop", _STOP)),
         lambda options: _order(options, "stop", "Stop the run? Without checkpoints its state is lost."),
     ),
 }

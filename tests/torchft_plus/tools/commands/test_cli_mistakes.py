@@ -184,6 +184,23 @@ def test_a_closed_port_and_an_unknown_host_get_different_errors(
     )
 
 
+@pytest.mark.parametrize("command", WITH_ADDRESS)
+@pytest.mark.parametrize("place", ["run", "./run", "my run", "elsewhere/run", "host:1", "a:1,b:2"])
+def test_the_folder_or_address_needs_no_flag(
+    command: str, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder in ("run/events", "my run/events", "replica_0", "2"):
+        Path(folder).mkdir(parents=True)
+    name, *operands = command.split()
+    read = _commands()[name].parser().read
+    expected = read([*operands, "--address", place, "--job-id", "run"])
+    assert expected.where == place
+    assert read([place, *operands, "--job-id", "run"]) == expected
+    assert read(["--job-id", "run", *operands, place]) == expected
+    assert read(operands).where == ""
+
+
 @pytest.mark.parametrize("incarnation", [[], ["f00d"]])
 def test_mark_dead_names_the_process(incarnation: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     reported = []
