@@ -151,7 +151,11 @@ def given_security(
         token = _read_secret(Path(path), where).strip()
         if not token:
             raise SecurityError(f"{where}: {path} is empty: write the token into it (openssl rand -hex 32)")
-    return Security(token and _checked(token, where), _resolve_tls(settings))
+    if token and not _TOKEN.fullmatch(token):
+        raise SecurityError(
+            f"{where} is not a valid token: use 16 to 512 letters, digits or ._~+/=- (openssl rand -hex 32)"
+        )
+    return Security(token, _resolve_tls(settings))
 
 
 def with_token(security: Security | None) -> Security:
@@ -165,7 +169,9 @@ def with_token(security: Security | None) -> Security:
         raise SecurityError(
             f"{error}, or give every process of the run the same {TOKEN_VARIABLE} (openssl rand -hex 32)"
         ) from error
-    return replace(security, token=_checked(token, f"the text of {path}"))
+    if not _TOKEN.fullmatch(token):
+        raise SecurityError(f"{path} holds no valid token: remove it, so that a new one is made")
+    return replace(security, token=token)
 
 
 def without_security(environment: Mapping[str, str]) -> dict[str, str]:
@@ -222,14 +228,6 @@ def describe_tls_error(error: ssl.SSLError) -> str:
             f"from the authority that the other side has in {VARIABLES['tls_ca']}"
         )
     return f"the TLS handshake failed: {error.reason or error}"
-
-
-def _checked(token: str, where: str) -> str:
-    if not _TOKEN.fullmatch(token):
-        raise SecurityError(
-            f"{where} is not a valid token: use 16 to 512 letters, digits or ._~+/=- (openssl rand -hex 32)"
-        )
-    return token
 
 
 def _setting(key: str, environment: Mapping[str, str], table: Mapping[str, str]) -> tuple[str, str]:

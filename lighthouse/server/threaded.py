@@ -53,7 +53,7 @@ class LighthouseServer:
 
     def __init__(
         self,
-        bind: str = "[::]:0",
+        bind: str = "127.0.0.1:0",
         min_replicas: int = 1,
         join_timeout_ms: int | None = None,
         quorum_tick_ms: int | None = None,

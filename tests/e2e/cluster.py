@@ -79,7 +79,7 @@ class Cluster:
         heartbeat_ms: int | None = None,
         **trainer: object,
     ) -> None:
-        self.security = security or Security()
+        self.security = security or Security.resolve()
         self.folder = folder
         self.events_folder = folder / "events"
         self.events_folder.mkdir(parents=True, exist_ok=True)
@@ -119,8 +119,6 @@ class Cluster:
             "--bind", f"{'0.0.0.0' if self.network else '127.0.0.1'}:{self.port}", "--min_replicas", str(self._min_replicas),
             "--timeout_ms", str(self.timeout_ms), "--store", str(self.folder / "lighthouse.sqlite"),
         ]  # fmt: skip
-        if self.network:
-            command.append("--insecure")
         if self._heartbeat_ms is not None:
             command += ["--heartbeat-timeout-ms", str(self._heartbeat_ms)]
         if self._expected is not None:

@@ -65,7 +65,7 @@ class Group:
 
 @pytest.fixture
 def lighthouse() -> Iterator[LighthouseServer]:
-    with LighthouseServer("127.0.0.1:0", min_replicas=2) as server:
+    with LighthouseServer("127.0.0.1:0", min_replicas=2, insecure=True) as server:
         yield server
 
 

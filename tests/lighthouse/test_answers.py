@@ -65,7 +65,7 @@ class RawStream:
 def test_a_stream_that_ends_before_its_first_read_does_not_evict_the_member() -> None:
     """After an outage, a connection may be established just after its process has stopped waiting for it."""
     with (
-        LighthouseServer(LOOPBACK, expected_replicas=2) as server,
+        LighthouseServer(LOOPBACK, expected_replicas=2, insecure=True) as server,
         grpc.insecure_channel(target_of(server.address())) as channel,
     ):
         streams = [RawStream(channel, name, session=1) for name in "ab"]
@@ -144,7 +144,10 @@ def test_a_member_sends_its_first_heartbeat_only_after_the_first_answer(
 
 
 def test_only_the_hello_and_heartbeats_that_are_not_quiet_are_answered() -> None:
-    with LighthouseServer(LOOPBACK) as server, grpc.insecure_channel(target_of(server.address())) as channel:
+    with (
+        LighthouseServer(LOOPBACK, insecure=True) as server,
+        grpc.insecure_channel(target_of(server.address())) as channel,
+    ):
         stream = RawStream(channel, "a", session=1)
         for counter, quiet in enumerate((True, False, True, False)):
             stream.send(Heartbeat(Progress(counter=counter), quiet))

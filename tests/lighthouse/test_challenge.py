@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from run_security import OTHER_TOKEN, TOKEN
 from test_lighthouse_security import session_ends
 
-from lighthouse import cli
 from lighthouse.calls import LighthouseRefused, LighthouseUnreachable, fetch_status
 from lighthouse.common import wire
 from lighthouse.common.challenge import LIFETIME_S, Challenger, respond
@@ -75,14 +74,6 @@ def test_an_impostor_lighthouse_is_refused_and_never_sees_the_token() -> None:
         finally:
             server.stop(0).wait(10)
     assert "authorization" in str(seen) and TOKEN not in str(seen)
-
-
-@pytest.mark.parametrize("bind", ["[::]:0", "0.0.0.0:0"])
-def test_binding_beyond_loopback_without_security_is_refused(
-    bind: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert cli.main(["--bind", bind]) == 2
-    assert "--insecure" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -21,16 +21,14 @@ from fake_member import start
 from run_security import OTHER_TOKEN, TOKEN, make_security, make_tls, mixed
 from test_lighthouse_security import session_ends
 
-from lighthouse import cli, serving
 from lighthouse.calls import LighthouseRefused, exchange_weights, fetch_status, give_order, scale
 from lighthouse.common import wire
-from lighthouse.common.security import Security, SecurityError, client_context, without_security
+from lighthouse.common.security import Security, SecurityError, client_context, with_token, without_security
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.page.access import page_token
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.pb import torchft_pb2
 from lighthouse.rpc import SERVICE, Login, open_channel, target_of
-from lighthouse.server import daemon
 from lighthouse.server.threaded import LighthouseServer
 
 LOOPBACK = "127.0.0.1:0"
@@ -75,19 +73,6 @@ def test_a_server_in_a_thread_takes_its_token_from_the_environment(monkeypatch: 
     monkeypatch.setenv("TORCHFT_PLUS_TOKEN", TOKEN)
     with LighthouseServer(LOOPBACK) as server, pytest.raises(LighthouseRefused):
         fetch_status(server.address(), security=Security())
-
-
-def test_neither_port_is_opened_beyond_loopback_without_a_token(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """127.0.0.2 stands for a public address, so that a missing guard exposes nothing."""
-    monkeypatch.setattr(daemon, "is_loopback", lambda host: host == "127.0.0.1")
-    with pytest.raises(ValueError, match="could take over the run"):
-        LighthouseServer("127.0.0.2:0", security=Security()).shutdown()
-    monkeypatch.setattr(Security, "resolve", Security)
-    monkeypatch.setattr(serving, "_open_store", lambda *_: pytest.fail("the Lighthouse has started"))
-    assert cli.main(["--bind", LOOPBACK, "--http-bind", "127.0.0.2:0"]) == 2
-    assert "127.0.0.2:0 could take over the run" in capsys.readouterr().err
 
 
 # --- gRPC --------------------------------------------------------------------------------------------------------------
@@ -143,7 +128,7 @@ def test_clients_refuse_a_server_that_does_not_prove_the_token() -> None:
     address = f"127.0.0.1:{server.add_insecure_port(LOOPBACK)}"
     server.start()
     try:
-        assert fetch_status(address).jobs == []
+        assert fetch_status(address, security=Security()).jobs == []
         with pytest.raises(LighthouseRefused, match="token"):
             fetch_status(address, security=SECURITY)
         assert "token" in str(session_ends(address, SECURITY))
@@ -152,7 +137,7 @@ def test_clients_refuse_a_server_that_does_not_prove_the_token() -> None:
 
 
 def test_orders_that_cannot_be_carried_out_are_refused(members: list) -> None:
-    with LighthouseServer(LOOPBACK, min_replicas=2, expected_replicas=2, security=Security()) as server:
+    with LighthouseServer(LOOPBACK, min_replicas=2, expected_replicas=2) as server:
         address = server.address()
         start(members, address, "ab")
         with pytest.raises(ValueError, match=r"min_replicas \(2\)"):
@@ -169,14 +154,14 @@ ROUTES = ["GET /api/report", "GET /api/events", "GET /metrics", "POST /api/actio
 
 
 @contextlib.contextmanager
-def dashboard(security: Security) -> Iterator[int]:
+def dashboard(security: Security, *flags: str) -> Iterator[int]:
     """Start the Lighthouse's command, and return the port of its dashboard."""
-    command = [sys.executable, "-m", "lighthouse", "--bind", LOOPBACK, "--log-level", "ERROR"]
+    command = [sys.executable, "-m", "lighthouse", "--bind", LOOPBACK, "--log-level", "ERROR", *flags]
     environment = without_security(os.environ) | security.environment()
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             address = process.stdout.readline().split()[-1]
-            yield fetch_status(address, security=security, timeout_s=60).http_port
+            yield fetch_status(address, security=with_token(security), timeout_s=60).http_port
         finally:
             process.terminate()
 
@@ -194,10 +179,12 @@ def status_of(port: int, route: str, token: str = "", body: str = "{}", tls=None
 
 
 @pytest.mark.slow
-def test_every_route_needs_its_token() -> None:
-    read, write = (page_token(SECURITY, write=write) for write in (False, True))
-    with dashboard(SECURITY) as port:
-        for token in ("", TOKEN, page_token(Security(OTHER_TOKEN), write=True)):
+@pytest.mark.parametrize("given", [SECURITY, Security()], ids=["given", "the user's"])
+def test_every_route_needs_its_token(given: Security) -> None:
+    security = with_token(given)
+    read, write = (page_token(security, write=write) for write in (False, True))
+    with dashboard(given) as port:
+        for token in ("", security.token, page_token(Security(OTHER_TOKEN), write=True)):
             assert [status_of(port, route, token) for route in ROUTES] == [401] * 4
         # There is no job, so a request that is admitted finds no report and no target for its action.
         assert [status_of(port, route, read) for route in ROUTES] == [404, 200, 200, 403]
@@ -206,8 +193,8 @@ def test_every_route_needs_its_token() -> None:
 
 
 @pytest.mark.slow
-def test_another_site_cannot_use_a_dashboard_without_a_token() -> None:
-    with dashboard(Security()) as port:
+def test_another_site_cannot_use_an_insecure_dashboard() -> None:
+    with dashboard(Security(), "--insecure") as port:
         assert [status_of(port, route) for route in ROUTES] == [404, 200, 200, 400]
         assert [status_of(port, route, Host="site.example") for route in ROUTES] == [403] * 4
         assert status_of(port, ROUTES[-1], **{"Content-Type": "text/plain"}) == 415
@@ -216,8 +203,10 @@ def test_another_site_cannot_use_a_dashboard_without_a_token() -> None:
 @pytest.mark.slow
 def test_the_dashboard_needs_the_runs_certificate(tmp_path: Path) -> None:
     security = make_security(tmp_path, token="")
+    token = page_token(with_token(security), write=False)
     with dashboard(security) as port:
-        assert status_of(port, "GET /metrics", tls=security.tls) == 200
+        assert status_of(port, "GET /metrics", token, tls=security.tls) == 200
+        assert status_of(port, "GET /metrics", tls=security.tls) == 401
         for tls in (None, mixed(make_tls(tmp_path / "other"), security.tls)):
             with pytest.raises((OSError, http.client.HTTPException)):
-                status_of(port, "GET /metrics", tls=tls)
+                status_of(port, "GET /metrics", token, tls=tls)

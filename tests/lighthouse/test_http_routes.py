@@ -11,8 +11,9 @@ from prometheus_client.parser import text_string_to_metric_families
 COMMAND = [sys.executable, "-m", "lighthouse"]
 
 
-def get(url):
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=60) as response:
+def get(url, token=""):
+    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
         return response.read().decode()
 
 
@@ -33,10 +34,10 @@ def test_the_page_the_report_and_the_metrics_are_served(members):
             address = daemon.stdout.readline().split()[-1]
             start(members, address, "a", "my-job")
             link = subprocess.check_output([*COMMAND, "dashboard", address], text=True, timeout=60)
-            root = "/".join(link.strip().split("/")[:3])
+            root, _, token = link.strip().partition("/#token=")
             assert "<html" in get(root)
-            assert json.loads(get(f"{root}/api/report?job=my-job"))["schema"] == 1
-            families = text_string_to_metric_families(get(f"{root}/metrics"))
+            assert json.loads(get(f"{root}/api/report?job=my-job", token))["schema"] == 1
+            families = text_string_to_metric_families(get(f"{root}/metrics", token))
             assert any("my-job" in sample.labels.values() for one in families for sample in one.samples)
         finally:
             daemon.terminate()

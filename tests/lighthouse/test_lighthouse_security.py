@@ -240,14 +240,7 @@ def test_the_daemon_and_its_tools_take_settings_from_the_environment(tmp_path: P
         daemon.communicate()
 
 
-def test_a_wildcard_that_becomes_loopback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    with LighthouseServer(bind="[::]:0", security=Security()) as lighthouse:
-        assert lighthouse.address().startswith("http://127.0.0.1:")
-    assert [record.levelname for record in caplog.records if "insecure=True" in record.message] == ["WARNING"]
-
-
-def test_an_open_lighthouse_warns_once_unless_it_is_local(caplog: pytest.LogCaptureFixture) -> None:
-    for bind, warnings in ((LOOPBACK, 0), ("0.0.0.0:0", 1)):
-        caplog.clear()
-        with LighthouseServer(bind, security=Security(), insecure=True):
-            assert sum("anyone who can reach" in record.getMessage() for record in caplog.records) == warnings
+def test_only_an_insecure_lighthouse_warns_and_also_on_loopback(caplog: pytest.LogCaptureFixture) -> None:
+    for insecure in (False, True):
+        with LighthouseServer(LOOPBACK, insecure=insecure):
+            assert caplog.text.count("anyone who can reach") == insecure

@@ -8,6 +8,7 @@ import pickle
 import pwd
 import time
 import tracemalloc
+from pathlib import Path
 
 import pytest
 
@@ -31,10 +32,11 @@ def test_epochs_follow_the_clock_for_a_century_and_ids_never_overflow() -> None:
 
 
 def test_without_a_home_directory_the_error_asks_for_the_store_option(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("HOME", "XDG_STATE_HOME"):
         monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # For the token.
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
     assert cli.main(["--bind", "127.0.0.1:29510"]) == 1
     assert "give --store FILE" in capsys.readouterr().err

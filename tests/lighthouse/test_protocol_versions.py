@@ -30,13 +30,13 @@ def first_answer(address: str, protocol: int) -> object:
 
 @pytest.mark.parametrize("protocol", [7, PROTOCOL])
 def test_a_lighthouse_serves_its_own_release_and_the_one_before(protocol: int) -> None:
-    with LighthouseServer(LOOPBACK) as server:
+    with LighthouseServer(LOOPBACK, insecure=True) as server:
         assert isinstance(first_answer(server.address(), protocol), wire.Limits)
 
 
 @pytest.mark.parametrize("protocol", [UNVERSIONED, OLDEST_PROTOCOL - 1])
 def test_a_trainer_that_is_too_old_is_told_the_fix_and_opens_no_job(protocol: int, caplog) -> None:
-    with LighthouseServer(LOOPBACK) as server:
+    with LighthouseServer(LOOPBACK, insecure=True) as server:
         answer = first_answer(server.address(), protocol)
         assert not fetch_status(server.address()).jobs
     assert isinstance(answer, Retired) and answer.refused

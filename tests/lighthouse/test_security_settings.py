@@ -21,10 +21,12 @@ from lighthouse.common.security import (
     client_context,
     describe_tls_error,
     fill_context,
+    given_security,
     is_mismatch,
     server_context,
     without_security,
 )
+from lighthouse.common.user_state import user_token
 
 
 def test_the_environment_takes_precedence_over_the_security_table(tmp_path: Path) -> None:
@@ -38,7 +40,7 @@ def test_the_environment_takes_precedence_over_the_security_table(tmp_path: Path
     assert security == Security(TOKEN, tls)
     assert Security.resolve(security.environment()) == security, "children get the same"
     assert Security.resolve({"TORCHFT_PLUS_TOKEN": OTHER_TOKEN}, table).token == OTHER_TOKEN
-    assert Security.resolve({}) == Security()
+    assert Security.resolve({}) == Security(user_token()[1])
     assert without_security(security.environment() | {"A": "b"}) == {"A": "b"}
     assert TOKEN not in repr(security)
 
@@ -88,7 +90,7 @@ def test_the_process_environment_is_the_default_and_a_conflict_is_logged(
     for name, value in (Security(tls=tls).environment() | more).items():
         monkeypatch.setenv(name, value)
     assert Security.resolve(table={"tls_name": "ours"}) == Security(TOKEN, replace(tls, name="ours"))
-    assert Security.resolve({}, {"tls_name": "ours"}).environment() == {} and not caplog.messages
+    assert given_security({}, {"tls_name": "ours"}).environment() == {} and not caplog.messages
     assert Security.resolve().environment()["TORCHFT_PLUS_TLS_NAME"] == "ours"
     Security.resolve(table={"tls_name": "theirs"})
     assert "overrides security.tls_name" in caplog.text

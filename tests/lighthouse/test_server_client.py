@@ -190,7 +190,7 @@ def test_ipv6_and_dual_stack_addresses_are_served(members: list[FakeMember]) -> 
     with LighthouseServer("[::1]:0", expected_replicas=2) as server:
         assert server.address().startswith("http://[::1]:")
         start(members, server.address(), "ab")
-    with LighthouseServer("[::]:0", insecure=True, expected_replicas=2, min_replicas=2) as server:
+    with LighthouseServer("[::]:0", expected_replicas=2, min_replicas=2) as server:
         _, port = parse_address(server.address())
         members.append(FakeMember(f"[::1]:{port}", "c"))
         start(members, f"127.0.0.1:{port}", "d")
@@ -250,7 +250,7 @@ def opened(replica_id: str = "a") -> bytes:
 )
 def test_a_bad_message_ends_its_stream_with_a_clear_error(messages: list[bytes], sentence: str) -> None:
     with (
-        LighthouseServer(LOOPBACK, expected_replicas=1) as server,
+        LighthouseServer(LOOPBACK, expected_replicas=1, insecure=True) as server,
         grpc.insecure_channel(target_of(server.address())) as channel,
     ):
         done = threading.Event()
@@ -336,7 +336,7 @@ def test_bad_usage_gets_a_one_line_error_and_status_2(
 
 
 def test_the_daemon_starts_fast_serves_and_ends_on_sigterm(members: list[FakeMember], tmp_path: Path) -> None:
-    environment = os.environ | {"TORCHFT_LIGHTHOUSE_EXPECTED_REPLICAS": "2", "XDG_STATE_HOME": str(tmp_path)}
+    environment = os.environ | {"TORCHFT_LIGHTHOUSE_EXPECTED_REPLICAS": "2"}
     command = [
         sys.executable,
         "-m",

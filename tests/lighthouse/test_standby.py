@@ -93,7 +93,7 @@ class Pair:
 
 @pytest.fixture
 def pair() -> Iterator[Pair]:
-    with contextlib.closing(Pair(Security())) as made:
+    with contextlib.closing(Pair(Security.resolve())) as made:
         yield made
 
 

@@ -18,11 +18,9 @@ from typing import Any
 import grpc
 import pytest
 from fake_member import QUIET_HOST, FakeMember
-from run_security import TOKEN
 
 from lighthouse.calls import fetch_status, report_exit
 from lighthouse.common.messages import Process
-from lighthouse.common.security import Security
 from lighthouse.pb import torchft_pb2 as pb
 from lighthouse.rpc import target_of
 from lighthouse.server.status import describe
@@ -109,7 +107,9 @@ def start(callers: list[Caller], address: str, names: str) -> list[Caller]:
 
 
 def test_replicas_step_together_lose_a_member_and_admit_a_new_one(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, min_replicas=2, heartbeat_timeout_ms=LONG_LIMIT_MS) as server:
+    with LighthouseServer(
+        LOOPBACK, min_replicas=2, heartbeat_timeout_ms=LONG_LIMIT_MS, insecure=True
+    ) as server:
         a, b = start(callers, server.address(), "ab")
         first = [
             quorum_of(call) for call in [a.ask(), b.ask(data='{"x": 1}', world_size=2, store_address="s:1")]
@@ -141,7 +141,9 @@ def test_replicas_step_together_lose_a_member_and_admit_a_new_one(callers: list[
 
 
 def test_a_killed_process_is_lost_before_its_heartbeats_are_missed(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, expected_replicas=3, heartbeat_timeout_ms=LONG_LIMIT_MS) as server:
+    with LighthouseServer(
+        LOOPBACK, expected_replicas=3, heartbeat_timeout_ms=LONG_LIMIT_MS, insecure=True
+    ) as server:
         a, b = start(callers, server.address(), "ab")
         child = subprocess.Popen(
             [sys.executable, str(CALLER), server.address(), "z"],
@@ -167,7 +169,7 @@ def test_a_killed_process_is_lost_before_its_heartbeats_are_missed(callers: list
 
 @pytest.mark.slow
 def test_a_heartbeat_with_a_deadline_is_answered_at_once(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, heartbeat_timeout_ms=10_000) as server:
+    with LighthouseServer(LOOPBACK, heartbeat_timeout_ms=10_000, insecure=True) as server:
         caller = Caller(server.address(), "a", beat=False)
         callers.append(caller)
         held_s = caller.beat_once(None)
@@ -176,7 +178,7 @@ def test_a_heartbeat_with_a_deadline_is_answered_at_once(callers: list[Caller]) 
 
 
 def test_a_call_past_its_deadline_is_withdrawn(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, min_replicas=2) as server:
+    with LighthouseServer(LOOPBACK, min_replicas=2, insecure=True) as server:
         a, b, c = start(callers, server.address(), "abc")
         with pytest.raises(grpc.RpcError) as refused:
             quorum_of(a.ask(deadline_s=0.3))
@@ -193,7 +195,7 @@ def test_a_call_past_its_deadline_is_withdrawn(callers: list[Caller]) -> None:
 
 def test_the_quorum_outlives_the_lighthouse(callers: list[Caller], tmp_path: Path) -> None:
     store = tmp_path / "store.sqlite"
-    with LighthouseServer(f"{QUIET_HOST}:0", min_replicas=2, store=store) as server:
+    with LighthouseServer(f"{QUIET_HOST}:0", min_replicas=2, store=store, insecure=True) as server:
         port = server.address().rpartition(":")[2]
         a, b = start(callers, server.address(), "ab")
         first = [quorum_of(call) for call in [a.ask(), b.ask()]].pop()
@@ -202,13 +204,13 @@ def test_the_quorum_outlives_the_lighthouse(callers: list[Caller], tmp_path: Pat
         # On a machine that is too busy to answer within the shutdown grace, gRPC cancels the call.
         ends = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
         assert call.exception(DEADLINE_S).code() in ends
-    with LighthouseServer(f"{QUIET_HOST}:{port}", min_replicas=2, store=store) as server:
+    with LighthouseServer(f"{QUIET_HOST}:{port}", min_replicas=2, store=store, insecure=True) as server:
         a, b = start(callers, server.address(), "ab")
         assert [quorum_of(call).quorum_id for call in [a.ask(1), b.ask(1)]] == [first.quorum_id] * 2
 
 
 def test_the_status_shows_replicas_and_an_operator_can_report_an_exit(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, min_replicas=1) as server:
+    with LighthouseServer(LOOPBACK, min_replicas=1, insecure=True) as server:
         (a,) = start(callers, server.address(), "a")
         assert names(quorum_of(a.ask(7))) == ["a"], "min_replicas is 1"
         (b,) = start(callers, server.address(), "b")
@@ -229,7 +231,7 @@ def test_the_status_shows_replicas_and_an_operator_can_report_an_exit(callers: l
 
 
 def test_native_jobs_are_isolated_from_the_torchft_job(callers: list[Caller]) -> None:
-    with LighthouseServer(LOOPBACK, min_replicas=1, join_timeout_ms=500) as server:
+    with LighthouseServer(LOOPBACK, min_replicas=1, join_timeout_ms=500, insecure=True) as server:
         (a,) = start(callers, server.address(), "a")
         assert names(quorum_of(a.ask())) == ["a"]
         member = FakeMember(server.address(), "ours")
@@ -242,7 +244,7 @@ def test_native_jobs_are_isolated_from_the_torchft_job(callers: list[Caller]) ->
 
 
 def test_a_native_member_is_refused_from_the_torchft_job() -> None:
-    with LighthouseServer(LOOPBACK) as server:
+    with LighthouseServer(LOOPBACK, insecure=True) as server:
         member = FakeMember(server.address(), "ours", job_id="torchft")
         try:
             member.wait_for(lambda m: m.retired())
@@ -276,23 +278,25 @@ def test_a_native_member_is_refused_from_the_torchft_job() -> None:
     ],
 )
 def test_an_invalid_request_names_the_field(request_bytes: bytes, text: str) -> None:
-    with LighthouseServer(LOOPBACK) as server, grpc.insecure_channel(target_of(server.address())) as channel:
+    with (
+        LighthouseServer(LOOPBACK, insecure=True) as server,
+        grpc.insecure_channel(target_of(server.address())) as channel,
+    ):
         with pytest.raises(grpc.RpcError) as refused:
             channel.unary_unary("/torchft.LighthouseService/Quorum")(request_bytes, timeout=DEADLINE_S)
         assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT  # pyright: ignore
         assert text in refused.value.details()  # pyright: ignore
 
 
-def test_with_a_token_torchfts_managers_are_refused_and_told_why(caplog: pytest.LogCaptureFixture) -> None:
-    security = Security(TOKEN)
-    with caplog.at_level(logging.WARNING), LighthouseServer(LOOPBACK, security=security) as server:
+def test_by_default_torchfts_managers_are_refused_and_told_why(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.WARNING), LighthouseServer(LOOPBACK) as server:
         caller = Caller(server.address(), "a", beat=False)
         try:
             for _ in range(3):
                 with pytest.raises(grpc.RpcError) as refused:
                     caller.beat_once(DEADLINE_S)
                 assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED  # pyright: ignore
-                assert "torchft's managers cannot send" in refused.value.details()  # pyright: ignore
+                assert "torchft's managers cannot send: start it with --insecure" in refused.value.details()  # pyright: ignore
         finally:
             caller.close()
     assert sum("torchft's managers" in record.getMessage() for record in caplog.records) == 1, "one sentence"

@@ -67,7 +67,7 @@ def test_a_late_report_does_not_erase_the_address_of_a_source():
 
         def call(**fields):
             request = pb.WeightsRequest(job_id="job", name="policy", **fields)
-            return exchange_weights(lighthouse.address(), request, timeout_s=60, security=Security())
+            return exchange_weights(lighthouse.address(), request, timeout_s=60, security=Security.resolve())
 
         part = pb.WeightsHeld(head=pb.Head(step=3), digest="abc")
         call(address="127.0.0.1:9", learner={"replica_id": "a", "group_world_size": 1, "parts": [part]})

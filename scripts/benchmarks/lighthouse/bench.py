@@ -80,8 +80,9 @@ def measure(options: Namespace) -> Result:
 
 def _measure_load(stage: Stage, groups: int, options: Namespace) -> Load:
     page_port = PortPicker().pick()
-    page = [f"--http-bind=127.0.0.1:{page_port}"] if stage.is_ours else []
-    server, address = stage.lighthouse(max(1, groups // 2), groups, *page)
+    # Like torchft's members, our light ones and the watchers have no token.
+    flags = [f"--http-bind=127.0.0.1:{page_port}", "--insecure"] if stage.is_ours else []
+    server, address = stage.lighthouse(max(1, groups // 2), groups, *flags)
     members = stage.worker("members", f"lighthouse.{'light' if stage.is_ours else 'torchft'}_members")
     members.send(address=address, count=groups, seed=options.seed)
 

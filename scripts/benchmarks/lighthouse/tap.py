@@ -49,8 +49,12 @@ class LighthouseTap:
         return self._channel.unary_unary(CHALLENGE)(request, timeout=context.time_remaining())
 
     def _session(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        call: Any = self._channel.stream_stream(SESSION)(_counted(requests, pb.SessionUp, self._up))
+        login = [(key, value) for key, value in context.invocation_metadata() if key == "authorization"]
+        call: Any = self._channel.stream_stream(SESSION)(
+            _counted(requests, pb.SessionUp, self._up), metadata=tuple(login)
+        )
         context.add_callback(call.cancel)
+        context.send_initial_metadata(call.initial_metadata())  # It has the Lighthouse's proof.
         yield from _counted(call, pb.SessionDown, self._down)
 
 

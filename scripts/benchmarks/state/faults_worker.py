@@ -18,9 +18,11 @@ from typing import Any
 import torch
 
 from benchmarks.harness.channel import Channel
+from benchmarks.state.login import log_in_both
 from benchmarks.state.memory import PeakMemory
 from benchmarks.state.worker import is_the_donors, make_state, plus_registry
 from lighthouse.common.messages import Head
+from lighthouse.common.security import Security
 from torchft_plus.state import StateServer, fetch_state
 
 STEP_S = 0.03
@@ -53,8 +55,7 @@ class FlippingProxy:
     """Forwards a donor's bytes, and flips one random bit of the data."""
 
     def __init__(self, target: str, size_bytes: int, seed: int) -> None:
-        host, _, port = target.rpartition(":")
-        self._target = (host, int(port))
+        self._target = target
         self._lock = threading.Lock()
         self._until_flip = random.Random(seed).randrange(MB, size_bytes)
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -65,7 +66,11 @@ class FlippingProxy:
         with contextlib.suppress(OSError):
             while True:
                 near, _ = self._listener.accept()
-                far = socket.create_connection(self._target)
+                try:
+                    far = log_in_both(near, self.address, self._target)
+                except OSError:
+                    near.close()
+                    continue
                 threading.Thread(target=self._pump, args=(near, far, False), daemon=True).start()
                 threading.Thread(target=self._pump, args=(far, near, True), daemon=True).start()
 
@@ -102,7 +107,7 @@ def fetch_flipped(size_bytes: int, step: int, donors: list[str], seed: int) -> d
 def train_while_read(size_bytes: int, steps: int, stopped_s: float) -> dict[str, Any]:
     """Steps of a donor without a reader, and with one that asks for everything and reads nothing."""
     state = make_state(size_bytes, filled=True)
-    server = StateServer(plus_registry(state))
+    server = StateServer(plus_registry(state), security=Security())  # The reader below does not log in.
     small = torch.zeros(1 << 16)
 
     def run_step(step: int) -> tuple[float, float, int]:

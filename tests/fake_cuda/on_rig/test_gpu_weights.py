@@ -20,7 +20,7 @@ def _publish(_: Rank) -> None:
     on_gpu = {name: tensor.cuda() for name, tensor in on_host.items()}
     note_training_thread()
     with LighthouseServer("127.0.0.1:0") as lighthouse:
-        learner = Learner(lighthouse.address(), "default", "a", 0, 1, "127.0.0.1", Security())
+        learner = Learner(lighthouse.address(), "default", "a", 0, 1, "127.0.0.1", Security.resolve())
         expected, publisher = (
             Publisher(name, weights, None, torch.bfloat16, learner, lambda: heads[-1])
             for name, weights in (("host", on_host), ("gpu", on_gpu))

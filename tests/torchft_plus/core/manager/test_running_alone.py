@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed as dist
 from support import forks
 from support.ports import free_port
 
+from lighthouse.calls import fetch_status
+from lighthouse.common.security import Security
 from torchft_plus.core.manager.settings import Settings, SettingsError
+from torchft_plus.scripting.torchft_api import alone
 
 SCRIPT = Path(__file__).with_name("alone_script.py")
 ENVIRONMENT = os.environ | {
@@ -90,6 +96,20 @@ def test_a_sign_of_other_groups_keeps_the_error(environment, arguments, sign):
 )
 def test_a_single_torch_job_may_run_alone(environment):
     assert resolve(environment).lighthouse_address == ""
+
+
+def test_the_store_gets_only_the_port_and_every_run_has_a_token(monkeypatch):
+    store = dist.HashStore()
+    store.set("torchft_plus/alone//1/1", "")  # The other rank has come.
+    monkeypatch.setattr(alone.group_store, "connect", lambda _: store)
+    monkeypatch.setattr(alone, "_announce", lambda: None)
+    with contextlib.ExitStack() as servers:
+        monkeypatch.setattr(alone, "atexit", SimpleNamespace(register=servers.callback))
+        settings = alone.with_own_lighthouse(resolve(torchrun(1, 2), security=Security()))
+        assert settings.security == Security.resolve({})
+        assert fetch_status(settings.lighthouse_address).jobs == []
+    assert store.num_keys() == 3, "the count of Managers, and one key for each rank"
+    assert store.get("torchft_plus/alone//1/0").decode() == settings.lighthouse_address.rpartition(":")[2]
 
 
 def run(folder, *words, **variables):

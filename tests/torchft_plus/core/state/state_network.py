@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator
 from subprocess import Popen
 
 import torch
+from benchmarks.state.login import log_in_both
 from support.rank_processes import Rank, start_ranks
 
-from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.addresses import join_address
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
 from torchft_plus.core.state.transport.pieces import piece_transport
@@ -55,13 +56,13 @@ def _donate(rank: Rank, size_mb: int, head: Head, transport: str) -> None:
 
 
 class Proxy:
-    """Forwards connections to ``target``, and passes each response chunk and its offset through ``transform``.
+    """Forwards connections to ``target``, and passes each response chunk after the login, and its offset, through ``transform``.
 
     ``transform`` may block to add a delay, change the bytes, or raise ``ConnectionError`` to break the connection.
     """
 
     def __init__(self, target: str, transform: Transform) -> None:
-        self._target = parse_address(target)
+        self._target = target
         self._transform = transform
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._sockets: list[socket.socket] = []
@@ -73,8 +74,13 @@ class Proxy:
         with contextlib.suppress(OSError):
             while True:
                 near, _ = self._listener.accept()
-                far = socket.create_connection(self._target)
-                self._sockets += [near, far]
+                self._sockets.append(near)
+                try:
+                    far = log_in_both(near, self.address, self._target)
+                except OSError:
+                    near.close()
+                    continue
+                self._sockets.append(far)
                 for source, sink, change in ((near, far, None), (far, near, self._transform)):
                     thread = threading.Thread(target=self._pump, args=(source, sink, change), daemon=True)
                     self._threads.append(thread)

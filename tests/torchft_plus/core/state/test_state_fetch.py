@@ -404,7 +404,7 @@ def test_any_response_from_a_hostile_donor_raises_a_state_error(responses: list[
         server.start()
         registry = StateRegistry()
         with pytest.raises(StateError, match="could not be fetched"):
-            fetch(registry, HEAD, address, transfer_stall_ms=100, wait_ms=0)
+            fetch(registry, HEAD, address, transfer_stall_ms=100, wait_ms=0, security=Security())
         assert registry.holds_state
         with contextlib.suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)

@@ -34,8 +34,9 @@ def ask(address: str, *lines: str) -> bytes:
         return connection.recv(4096)
 
 
-def test_a_request_without_the_token_gets_a_401_with_an_explanation() -> None:
-    server = StateServer(StateRegistry(), security=Security(TOKEN))
+@pytest.mark.parametrize("security", [Security(TOKEN), None], ids=["given", "the user's"])
+def test_a_request_without_the_token_gets_a_401_with_an_explanation(security: Security | None) -> None:
+    server = StateServer(StateRegistry(), security=security)
     for lines in ([], [f"Authorization: Bearer {OTHER_TOKEN}"], [f"Authorization: Bearer {TOKEN}"]):
         answer = ask(server.address, *lines).decode()
         assert answer.startswith("HTTP/1.1 401 ")

@@ -24,6 +24,7 @@ from state_network import big_registry
 from state_replicas import Replica, apply, fetch, head_at, make_replica, serve
 
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.security import Security
 from torchft_plus.core.state.model.manifest import (
     CHECKSUM_BYTES,
     PIECE_BYTES,
@@ -44,13 +45,15 @@ from torchft_plus.core.state.transport.http import (
 from torchft_plus.state import StateError, StateRegistry, StateServer
 
 HEAD = head_at(3)
+OPEN = Security()
+"""These tests speak plain HTTP, without the login."""
 
 
 @pytest.fixture(name="donor")
 def _donor() -> Iterator[tuple[Replica, StateServer, str]]:
     replica = make_replica(1)
     replica.train(1, 3)
-    server = StateServer(replica.registry)
+    server = StateServer(replica.registry, security=OPEN)
     serve(server, HEAD)
     yield replica, server, f"http://{server.address}/v1/state"
     server.close()
@@ -201,7 +204,7 @@ def test_one_connection_serves_many_requests(donor: tuple[Replica, StateServer, 
 
 def test_a_stalled_reader_does_not_slow_the_donor() -> None:
     registry, tensors = big_registry(60, filled=True)
-    server = StateServer(registry, transfer_stall_ms=60_000)
+    server = StateServer(registry, transfer_stall_ms=60_000, security=OPEN)
     serve(server, HEAD)
     stream = _raw(server.address)
     stream.write([request_head("GET", "/v1/state/3-77?reader=slow", "x")])
@@ -223,7 +226,7 @@ def test_a_reader_that_is_too_slow_is_disconnected(sip_bytes: int, monkeypatch: 
     asked = threading.Event()  # The short deadline must not begin before the request arrives.
     monkeypatch.setattr("torchft_plus.core.state.donor.acceptor.become_helper", lambda _: asked.wait(30))
     registry, _ = big_registry(60, filled=True)
-    server = StateServer(registry, transfer_stall_ms=300)
+    server = StateServer(registry, transfer_stall_ms=300, security=OPEN)
     serve(server, HEAD)
     snapshot, stream = server.acquire(HEAD, 0, None), _raw(server.address)
     stream.write([request_head("GET", "/v1/state/3-77?reader=slow", "x")])
@@ -249,7 +252,7 @@ def test_tensors_keep_their_cache_line_alignment_in_the_stream(reader: str) -> N
     }
     registry.register_tensors("x", lambda: tensors)
     whole = [name for name, tensor in tensors.items() if tensor.numel() % 64 == 0]
-    server = StateServer(registry)
+    server = StateServer(registry, security=OPEN)
     serve(server, HEAD)
     stream = _raw(server.address)
     passed_bytes = 0
@@ -278,7 +281,7 @@ def test_a_torn_piece_is_marked_and_is_correct_when_fetched_again() -> None:
     original = b"".join(bytes(t.view(torch.uint8).numpy().data) for t in tensors.values())[
         : pieces * PIECE_BYTES
     ]
-    server = StateServer(registry, transfer_stall_ms=10_000)
+    server = StateServer(registry, transfer_stall_ms=10_000, security=OPEN)
     serve(server, HEAD)
     stream = _raw(server.address)
 
@@ -332,7 +335,7 @@ def _ask_pieces(stream: Stream, reader: str, first: int, last: int) -> int:
 
 def test_pieces_before_a_released_piece_are_still_sent() -> None:
     registry, tensors = big_registry(18, filled=True)
-    server = StateServer(registry)
+    server = StateServer(registry, security=OPEN)
     serve(server, HEAD)
     early, late = _raw(server.address), _raw(server.address)
     for path in ("manifest?reader=a", f"release?reader=a&start={8 << 20}&end={12 << 20}"):
@@ -355,7 +358,7 @@ def test_pieces_before_a_released_piece_are_still_sent() -> None:
 
 def test_a_withdraw_aborts_a_response_that_is_served_from_copies() -> None:
     registry, _ = big_registry(60, filled=True)
-    server = StateServer(registry)
+    server = StateServer(registry, security=OPEN)
     serve(server, HEAD)
     server.before_update()
     stream = _raw(server.address)
@@ -375,7 +378,7 @@ def test_views_of_many_tensors_are_made_without_the_lock_that_training_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     registry, _ = big_registry(12, filled=True)
-    server = StateServer(registry)
+    server = StateServer(registry, security=OPEN)
     make, held = Bytes.between, []
 
     def between(self: Bytes, first: int, last: int) -> memoryview | torch.Tensor:
@@ -442,7 +445,7 @@ def test_state_is_served_over_ipv6() -> None:
 
 def test_close_ends_every_thread() -> None:
     before = set(threading.enumerate())
-    server = StateServer(make_replica(1).registry)
+    server = StateServer(make_replica(1).registry, security=OPEN)
     streams = [_raw(server.address) for _ in range(3)]
     for stream in streams:
         stream.write([request_head("GET", "/v1/state", "x")])

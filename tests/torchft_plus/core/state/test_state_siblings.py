@@ -13,6 +13,7 @@ import torch
 from support.forks import LAUNCHER, Forked
 
 from lighthouse.common.messages import Head, Process
+from lighthouse.common.security import Security
 from torchft_plus.core.manager.protocol.group_info import GroupInfo
 from torchft_plus.core.state.joiner import shares, siblings
 from torchft_plus.core.state.joiner.fetch import _Fetch
@@ -169,7 +170,10 @@ def test_the_donors_send_the_part_of_a_sibling_that_fails(stack, monkeypatch, fa
 )
 def test_a_wrong_request_is_refused(path, status):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with closing(StateServer(StateRegistry())) as server, pytest.raises(urllib.error.HTTPError) as refusal:
+    with (
+        closing(StateServer(StateRegistry(), security=Security())) as server,
+        pytest.raises(urllib.error.HTTPError) as refusal,
+    ):
         opener.open(f"http://{server.address}/v1/relay/{path}", timeout=60)
     assert refusal.value.code == status
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from lighthouse.calls import fetch_status
-from torchft_plus.compat import environment
 
 ROOT = Path(__file__).parents[4]
 
@@ -42,11 +41,3 @@ def test_torchft_and_its_lighthouse_command_resolve_until_they_are_uninstalled(t
     (borrowed / "torchft.py").write_text("")
     assert "belongs to the real torchft" in python("-m", "torchft_plus.compat", "--install").stderr
     assert not (tmp_path / "bin/torchft_lighthouse").exists()
-
-
-@pytest.mark.parametrize(("token", "local"), [("", True), ("a" * 64, False)])
-def test_the_command_serves_other_machines_only_with_a_token(token, local, monkeypatch):
-    monkeypatch.setenv("TORCHFT_PLUS_TOKEN", token)
-    monkeypatch.setattr(environment.cli, "dispatch", lambda words: words)
-    words = environment.lighthouse(["--min_replicas", "1"])
-    assert words == ["--min_replicas", "1", *["--bind", "127.0.0.1:29510"] * local]
