@@ -73,8 +73,9 @@ def _dispatch(words: list[str]) -> int:
         if parser.get_default("overrides") is None:
             return commands[name].run(parser.read(rest))
         # Imported here, so that the commands that take no run start faster.
-        from torchft_plus.tools.commands.run_arguments import read_run_arguments
+        from torchft_plus.tools.commands.run_arguments import hide_secret_arguments, read_run_arguments
 
+        hide_secret_arguments()
         return commands[name].run(read_run_arguments(parser, rest))
     if name in ("--help", "-h", "help"):
         print(_help(commands))

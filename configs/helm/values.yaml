@@ -11,6 +11,7 @@
 image: ""                       # with torch, this package and your code: see configs/Dockerfile
 runFile: ""                     # the text of the run file: --set-file runFile=my_run.toml
 arguments: []                   # its overrides, such as --training.steps=1000
+secretArguments: []             # those that set variables, such as --launch.env.NAME=value, which go into a Secret
 
 groups: 2                       # launch.replicas, and the spares in whole groups
 minGroups: 1                    # fault_tolerance.min_replica_size: Kueue admits that many groups together

@@ -54,11 +54,15 @@ def shorten_own(path: Path, size: int, within: Place) -> None:
             os.truncate(path, size)
 
 
-def write_own(path: Path, data: str | bytes, sync: bool = False) -> None:
-    """Create or replace one of the run's records atomically. With ``sync``, it also survives a power failure."""
+def write_own(path: Path, data: str | bytes, sync: bool = False, private: bool = False) -> None:
+    """Create or replace one of the run's records atomically.
+
+    With ``sync``, it also survives a power failure. With ``private``, only this user can ever read it.
+    """
+    mode = 0o600 if private else 0o666
     partial = path.with_name(f".{path.name[:100]}.{uuid.uuid4().hex}.partial")
     try:
-        with partial.open("xb") as file:
+        with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(data.encode() if isinstance(data, str) else data)
             if sync:
                 file.flush()

@@ -39,7 +39,8 @@ VARIANTS = {
     '{name="roll_out",count=5,hosts=2,gpus=2,command=["true"]}]',
     "least": f"{PLAIN} --queue q --topology example.org/rack --launch.replicas 3 --fault_tolerance.min_replica_size 2"
     " --launch.hosts_per_replica 2 --job.description <größer&>",
-    "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4",
+    "restricted": f"{PLAIN} --pod-patch {PATCHES}/restricted.yaml --launch.max_replicas 4"
+    ' --launch.env.KEY <a&"b">$$',
     "all": f"{NAMES} --tls-secret tls --data-claim data --queue q --topology example.org/rack --launch.gpus_per_rank 4"
     " --launch.hosts_per_replica 2 --launch.spare_hosts 1 --fault_tolerance.process_group rccl"
     " --job.description $(HOST)$$ --optimizer.lr 3e-4 --checkpoint.enable --job.dump_folder /data/run"
@@ -282,6 +283,7 @@ def helm(values: dict[str, Any], folder: Path) -> subprocess.CompletedProcess[st
         ("x", {"dataClaim": "d", "podPatches": [{"host": {"container": {"workingDir": "/a"}}}]}, "inside a"),
         ("x", {"runFile": "[checkpoint]\nenable = true\nload_only = true"}, ""),
         ("s3://bucket", {}, ""),
+        ("s3://bucket", {"arguments": ["--launch.env.KEY=value"]}, "move that to secretArguments"),
         ("s3://bucket", {"podPatches": [{"hosts": {}}]}, "unknown key"),
     ],
 )
@@ -297,12 +299,16 @@ def test_the_chart_refuses_wrong_values(
 @needs_helm
 @pytest.mark.parametrize("options", VARIANTS.values(), ids=VARIANTS)
 def test_the_chart_renders_the_same_objects_as_the_command(
-    render: Render, options: str, tmp_path: Path
+    render: Render, options: str, tmp_path: Path, own_state_folder: Path
 ) -> None:
     ours, (values,) = render(options), render(f"{options} --values")
-    token = next((made["stringData"]["token"] for made in ours if made["kind"] == "Secret"), "")
+    token = next(
+        (made["stringData"]["token"] for made in ours if made.get("type") == "torchft-plus/token"), ""
+    )
+    (private,) = own_state_folder.glob("torchft_plus/secrets/*.yaml")
     assert values.keys() == yaml.safe_load((ROOT / "configs/helm/values.yaml").read_text()).keys()
-    done = helm(values | {"token": token}, tmp_path)
+    assert "runFile is not set" in helm(values, tmp_path).stderr
+    done = helm(values | yaml.safe_load(private.read_text()) | {"token": token}, tmp_path)
     assert done.returncode == 0, done.stderr
 
     def by_name(objects: Any) -> dict[tuple[str, str], Any]:

@@ -34,7 +34,11 @@ app.kubernetes.io/component: {{ last . }}
 
 {{/* The volumes of launcher and hosts, each as [name, path, source]. */}}
 {{- define "runVolumes" -}}
+{{- if include "hasSecrets" . }}
+- [run, /etc/torchft-plus/run, {secret: {secretName: {{ .Release.Name }}-run}}]
+{{- else }}
 - [run, /etc/torchft-plus/run, {configMap: {name: {{ .Release.Name }}-run}}]
+{{- end }}
 {{- with .Values.dataClaim }}
 - [data, /data, {persistentVolumeClaim: {claimName: {{ quote . }}}}]
 {{- end }}
@@ -96,6 +100,10 @@ app.kubernetes.io/component: {{ last . }}
 {{- $digest := include "digest" $root }}
 {{- $key := dict "name" (printf "%s-run" $root.Release.Name) "key" (print "settings-" $digest) }}
 {{- $env = append $env (dict "name" "MANIFEST_DIGEST" "valueFrom" (dict "configMapKeyRef" $key)) }}
+{{- if and $root.Values.secretArguments (ne $component "lighthouse") }}
+  {{- $arguments := dict "secretKeyRef" (dict "name" (printf "%s-run" $root.Release.Name) "key" "arguments") }}
+  {{- $env = append $env (dict "name" "TORCHFT_PLUS_SECRET_ARGUMENTS" "valueFrom" $arguments) }}
+{{- end }}
 {{- with $root.Values.tlsSecret }}
   {{- $tls := "/etc/torchft-plus/tls" }}
   {{- $volumes = append $volumes (list "tls" $tls (dict "secret" (dict "secretName" . "defaultMode" 288))) }}

@@ -8,7 +8,7 @@
 {{- $digests := dict "appVersion" (include "digestOf" .Chart.AppVersion) }}
 {{- range list "image" "runFile" "arguments" "groups" "minGroups" "maxGroups" "hostsPerGroup" "gpusPerHost" "gpuResource"
   "hostCpus" "hostMemory" "hostGraceSeconds" "dataClaim" "runClaim" "workerPools" "podPatches" "lighthouseArguments"
-  "tokenSecret" "tlsSecret" "restartJob" "queue" "topology" }}
+  "secretArguments" "tokenSecret" "tlsSecret" "restartJob" "queue" "topology" }}
   {{- $_ := set $digests . (include "digestOf" (get $.Values .)) }}
 {{- end }}
 {{- toRawJson $digests }}
@@ -16,6 +16,11 @@
 
 {{- define "digest" -}}
 {{ include "digestOf" (include "digests" .) }}
+{{- end }}
+
+{{/* Not empty if the run may set variables. Its file is then in the Secret NAME-run, instead of the ConfigMap. */}}
+{{- define "hasSecrets" -}}
+{{- if or .Values.secretArguments (regexMatch `\benv\b` .Values.runFile) }}true{{ end }}
 {{- end }}
 
 {{/* The number of groups, from group 0 on, that share the JobSet NAME-groups. */}}

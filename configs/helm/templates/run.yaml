@@ -1,6 +1,12 @@
 {{- if gt (len .Release.Name) 36 }}
 {{- fail "the release name has more than 36 characters, so the pod names would be too long: shorten it" }}
 {{- end }}
+{{- $runFile := required "runFile is not set: add the file that the printed values name, or give --set-file runFile=my_run.toml" .Values.runFile }}
+{{- range .Values.arguments }}
+  {{- if regexMatch `^--launch\.env\b` (toString .) }}
+    {{- fail "arguments sets launch.env, whose values every pod's command line would show: move that to secretArguments, as --launch.env.NAME=value" }}
+  {{- end }}
+{{- end }}
 {{- $digests := include "digests" . }}
 {{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-run" .Release.Name) }}
   {{- $before := dig "data" "digests" "{}" . | fromJson }}
@@ -28,11 +34,22 @@ immutable: true
 stringData:
   token: {{ quote $token }}
 {{- end }}
+{{- if include "hasSecrets" . }}
+---
+{{ include "head" (list . "v1" "Secret" "run") }}
+type: torchft-plus/run
+immutable: true
+stringData:
+  run.toml: {{ toJson $runFile }}
+  arguments: {{ toRawJson .Values.secretArguments | toJson }}
+{{- end }}
 ---
 {{ include "head" (list . "v1" "ConfigMap" "run") }}
 immutable: true
 data:
-  run.toml: {{ required "runFile is not set: give --set-file runFile=my_run.toml" .Values.runFile | toJson }}
+  {{- if not (include "hasSecrets" .) }}
+  run.toml: {{ toJson $runFile }}
+  {{- end }}
   digests: {{ quote $digests }}
   settings-{{ include "digest" . }}: {{ include "digest" . | quote }}
 {{- /* The common case of checkpoints inside a container. `torchft-plus kubernetes --values` checks all cases. */}}

@@ -39,6 +39,7 @@ from torchft_plus.core.config.options import Options
 from torchft_plus.core.config.overrides import Override, override_value, parse_overrides
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
+from torchft_plus.core.config.secret_arguments import is_secret
 from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.config.tables import keys_of, load_table, number
 from torchft_plus.core.config.unused_keys import unused_keys
@@ -326,13 +327,25 @@ class RunFile:
     training: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """All other tables, unchanged. They belong to the trainer."""
     trainer_arguments: tuple[str, ...] = ()
-    """The overrides as arguments for the trainer, which reads the same file."""
+    """The overrides as arguments for the trainer, which reads the same file. Any user may see them."""
+    secret_arguments: tuple[str, ...] = field(default=(), repr=False)
+    """The other overrides, which hold the values of variables. They belong on no command line, and in no output."""
     warnings: tuple[str, ...] = ()
     """Warnings about keys that have no effect. ``check`` and the trainer print them."""
     text: str | None = field(default=None, compare=False, repr=False)
     """The file's text as it was read, which the processes of a launch get in place of the file. None without a file."""
     host_mesh: object = field(default=None, compare=False)
     """The Monarch ``HostMesh``, or the function for jobs, that ``run_job`` got. It replaces ``launch.monarch_hosts``."""
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """All overrides, with which ``load`` gives this run again."""
+        return (*self.trainer_arguments, *self.secret_arguments)
+
+    @property
+    def sets_variables(self) -> bool:
+        """True if the file or an override may hold a secret, as the value of a variable."""
+        return bool(self.secret_arguments) or any(table.env for table in (self.launch, *self.launch.workers))
 
     @property
     def name(self) -> str:
@@ -446,6 +459,7 @@ class RunFile:
         if not isinstance(entries, list):
             raise ConfigError("chaos is a single table, expected a list of tables: write [[chaos]].")
         document = _with_numbers_as_text(document)
+        flags = [(f"--{section}.{key}", value) for section, key, value in overrides]
         run = cls(
             path=path,
             fault_tolerance=load_table(
@@ -461,7 +475,14 @@ class RunFile:
             ),
             training={name: table for name, table in document.items() if name not in OWN_TABLES},
             trainer_arguments=tuple(
-                word for s, k, v in overrides for word in ([f"--{s}.{k}"] if v is None else [f"--{s}.{k}", v])
+                word
+                for flag, value in flags
+                if not is_secret(flag, value)
+                for word in (flag, value)
+                if word is not None
+            ),
+            secret_arguments=tuple(
+                f"{flag}={value or ''}" for flag, value in flags if is_secret(flag, value)
             ),
         )
         _check_fault_tolerance(run.fault_tolerance)

@@ -13,6 +13,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypedDict, Union, cast, get_args, get_origin
 
 from torchft_plus.core.config.errors import ConfigError
+from torchft_plus.core.config.secret_arguments import mentions_env
 from torchft_plus.core.config.spellings import alternatives, respell
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ def _create(cls: Any, values: dict[str, Any]) -> Any:
 def _explain(error: ErrorDetails, path: tuple[Any, ...], cls: Any, table: Any, where: str) -> str:
     """Return the message for ``error``, which lies at ``path`` within ``table``."""
     if not isinstance(table, dict):
-        return f"{where} is {_shown(table)}, expected a table: write [{where}]."
+        return f"{where} is {_shown(table, where)}, expected a table: write [{where}]."
     known = keys_of(cls)
     if not path or path[0] not in known:  # A key that is not valid Unicode gives an empty path.
         key = next(key for key in table if key not in known)
@@ -135,12 +136,12 @@ def _explain(error: ErrorDetails, path: tuple[Any, ...], cls: Any, table: Any, w
     if entry := _entry_class(spec.type):
         if within and isinstance(value[index := within[0]], dict):
             return _explain(error, path[2:], entry, value[index], f"{name}[{index}]")
-        return f"{name} is {_shown(value)}, expected a list of tables: write [[{name}]]."
+        return f"{name} is {_shown(value, name)}, expected a list of tables: write [[{name}]]."
     if lack := _BROKEN_BOUNDS.get(error["type"]):
         return f"{name} is {error['input']}, but {lack.format(**_bounds(spec))}."
     kinds = alternatives(spec.type)
     expected = [_expected(kind) for kind in kinds if not (str in kinds and get_origin(kind) is Literal)]
-    return f"{name} is {_shown(value)}, expected {' or '.join(expected)}."
+    return f"{name} is {_shown(value, name)}, expected {' or '.join(expected)}."
 
 
 def _nearest(key: str, known: list[str], where: str) -> str:
@@ -150,10 +151,16 @@ def _nearest(key: str, known: list[str], where: str) -> str:
     return f"; did you mean {where}.{near[0]}?" if near else f"; known are {', '.join(sorted(known))}."
 
 
-def _shown(value: object) -> str:
+def _shown(value: object, name: str) -> str:
+    """Describe the value of the key ``name``. Of one that may hold secrets, give only the type."""
     names = _TYPE_NAMES | {bool: "a boolean", list: "a list", dict: "a table"}
+    kind = names.get(type(value), "a date or time")
     text = repr(value).lower() if isinstance(value, bool) else repr(value)
-    return f"{text if len(text) <= 60 else text[:57] + '...'} ({names.get(type(value), 'a date or time')})"
+    if name.endswith(".env") and isinstance(value, dict):
+        return "a table with a value of another type"
+    if name.endswith(".env") or (name in ("launch", "launch.workers") and mentions_env(text)):
+        return kind
+    return f"{text if len(text) <= 60 else text[:57] + '...'} ({kind})"
 
 
 def _expected(kind: Any) -> str:

@@ -117,4 +117,8 @@ def check_variables(variables: dict[str, str], key: str) -> None:
     """Raise ConfigError if a process cannot be started with these environment variables."""
     for name, value in variables.items():
         if not name or "=" in name or "\0" in name + value:
-            raise ConfigError(f"{key} has {name!r} = {value!r}, which cannot be an environment variable.")
+            shown = re.sub("=.*", "=...", name, flags=re.DOTALL)  # What follows may be a secret.
+            raise ConfigError(
+                f"{key} has {shown!r}, which cannot be an environment variable: give it a name"
+                ' without "=", and a value without NUL characters.'
+            )

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from lighthouse.common import strict_paths
+from lighthouse.common import ownership, strict_paths
 from lighthouse.common.background_calls import ends_within, start_reading
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.overrides import parse_overrides
@@ -28,6 +29,8 @@ FILE = "launch.json"
 FORMAT = 1
 CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
 """The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
+CHAIN_VARIABLE = "TORCHFT_PLUS_CHAIN"
+"""Set in a batch job, whose next start continues an unfinished launch."""
 _RECORD_S = 10.0
 """The wait for the record, in an agent that the user has started. Then it reads the present run file."""
 _COMMAND_KEYS = ("command", "expand_command")
@@ -48,7 +51,7 @@ def write(folder: Path, run: RunFile) -> None:
     """Store the first launcher's record, for its user alone. Without one, only the ranks' fingerprints show an edit."""
     if open_mounts.is_on_open_mount(folder):  # The file and the overrides may hold secrets.
         return
-    record = LaunchRecord(run.text, list(run.trainer_arguments))
+    record = LaunchRecord(run.text, list(run.arguments))
     try:
         with open(os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             json.dump({"format": FORMAT, **asdict(record)}, file)
@@ -56,6 +59,13 @@ def write(folder: Path, run: RunFile) -> None:
         pass
     except OSError as error:
         logger.warning("The launcher cannot save the run file for a successor: %s.", error)
+
+
+def remove_secrets(folder: Path, run: RunFile) -> None:
+    """Remove a record that no launch will read again, if it may hold secrets. Users pass the folders of runs around."""
+    if run.sets_variables and not run.launch.is_local:
+        removing = start_reading(lambda: ownership.remove_own(folder / FILE, within=folder))
+        ends_within(removing, LOG_CLOSE_S)  # If that fails, the file is still private.
 
 
 def read(folder: Path) -> LaunchRecord | None:
@@ -84,6 +94,7 @@ def adopted(run: RunFile, folder: Path) -> RunFile:
         run,
         text=first.text,
         trainer_arguments=first.trainer_arguments,
+        secret_arguments=first.secret_arguments,
         training=first.training,
         fault_tolerance=replace(first.fault_tolerance, **own),
         launch=replace(run.launch, **program),

@@ -34,14 +34,22 @@ def for_host(run: RunFile, environment: Mapping[str, str]) -> RunFile:
 
 def _expand[Table: (Launch, WorkerPool)](table: Table, paths: Expander, where: str) -> Table:
     """Expand a table's ``env`` and ``command``, and add that ``env`` to the variables of ``paths``."""
-    env = {
-        name: (paths.search_path if name.endswith("PATH") else paths.if_path)(value, f"{where}.env.{name}")
-        for name, value in table.env.items()
-    }
+    env = {name: _expand_variable(value, paths, f"{where}.env.{name}") for name, value in table.env.items()}
     paths.environment = {**paths.environment, **env}
     if isinstance(table, Launch) and not table.expand_command:
         return replace(table, env=env)
     return replace(table, env=env, command=_expand_command(table.command, paths, f"{where}.command"))
+
+
+def _expand_variable(value: str, paths: Expander, key: str) -> str:
+    """The usual warnings quote the value, which may be a secret."""
+    own = replace(paths, warnings=[])
+    expanded = (own.search_path if key.endswith("PATH") else own.if_path)(value, key)
+    if own.warnings:
+        paths.warnings.append(
+            f"{key} has a path that is passed on as written, because it exists as written, or its variable is not set"
+        )
+    return expanded
 
 
 def _expand_command(words: Sequence[str], paths: Expander, key: str) -> tuple[str, ...]:

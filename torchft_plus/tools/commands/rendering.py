@@ -9,6 +9,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 import shutil
 import sys
 from dataclasses import replace
@@ -22,7 +23,7 @@ from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
 from torchft_plus.core.communicators.backends import needs_gpu
-from torchft_plus.core.config import ConfigError, RunFile, read_document, toml_file
+from torchft_plus.core.config import ConfigError, RunFile, read_document, secret_arguments, toml_file
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.device.environment import torch_is_for_rocm
@@ -31,7 +32,7 @@ from torchft_plus.core.launch.own_lighthouse.lighthouse_process import quorum_ar
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.run_state import groups_to_admit
 from torchft_plus.tools.commands.running import file_parser
-from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, skypilot, slurm
+from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, secret_files, skypilot, slurm
 from torchft_plus.tools.render.kubernetes_pods import DATA, host_pod
 from torchft_plus.tools.render.kubernetes_storage import lasting_mounts, storage_of
 from torchft_plus.tools.render.kubernetes_values import MAX_NAME_CHARS, Object, Values
@@ -88,7 +89,7 @@ def _load(options: argparse.Namespace, backend: str) -> tuple[RunFile, str]:
     """Load the run file as the backend will read it, and return it with the run's name."""
     as_read = load_for_launch(options.file, [*options.overrides, f"--launch.backend={backend}"])
     run = replace(as_read, trainer_arguments=as_read.trainer_arguments[:-2])
-    overridden = any(word.startswith("--launch.") for word in run.trainer_arguments)
+    overridden = any(word.startswith("--launch.") for word in run.arguments)
     if not overridden and "launch" not in read_document(run.path):
         raise ConfigError(
             f"{run.path} has no [launch] table: add one with the number of replica groups to start."
@@ -171,8 +172,22 @@ def _slurm(options: argparse.Namespace) -> int:
     is_urgent = slurm.has_checkpoints(run) is False or run.launch.restarts.spare_hosts > 0
     if (warning := slurm.first_node_warning(run, chosen)) and (is_urgent or sys.stderr.isatty()):
         _warn(warning)
-    print(slurm.batch_script(run, name, sys.executable, Path.cwd(), chosen), end="")
+    secret_file = _store_secret_arguments(run, Path.cwd())
+    print(slurm.batch_script(run, name, sys.executable, Path.cwd(), chosen, secret_file), end="")
     return GOOD
+
+
+def _store_secret_arguments(run: RunFile, directory: Path | None = None) -> Path | None:
+    if not run.secret_arguments:
+        return None
+    return secret_files.store(secret_arguments.encoded(run.secret_arguments), ".json", directory)
+
+
+def _print_with_step(document: object, step: str) -> int:
+    """Print YAML that the user must complete, and say how both there and on the terminal."""
+    print(f"{PROGRAM}: {step}", file=sys.stderr)
+    print(*(f"# {line}" for line in step.splitlines()), sep="\n")
+    return _print_yaml(document)
 
 
 def _warn(message: str) -> None:
@@ -277,6 +292,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         name=name,
         run_file="[launch]\n" if run.path == NO_FILE else toml_file.read_text(run.path),
         arguments=list(run.trainer_arguments),
+        secret_arguments=list(run.secret_arguments),
         groups=-(-launch.host_count // size),
         min_groups=groups_to_admit(run),
         max_groups=-(-launch.most_hosts // size) if launch.max_replicas else 0,
@@ -305,7 +321,14 @@ def _kubernetes(options: argparse.Namespace) -> int:
     _check_storage(run, values, thorough=not options.no_check)
     if not options.values:
         return _print_yaml(*objects)
-    return _print_yaml(values.for_helm())
+    public = values.for_helm()
+    if not run.sets_variables:
+        return _print_yaml(public)
+    # The chart refuses an empty runFile, so nobody can forget the second file.
+    private = {key: public[key] for key in ("runFile", "secretArguments")}
+    file = secret_files.store(yaml.dump(private, Dumper=_Dumper), ".yaml")
+    step = f"launch.env may hold secrets, so a private file has it. End helm's command with: -f {shlex.quote(str(file))}"
+    return _print_with_step(public | {"runFile": "", "secretArguments": []}, step)
 
 
 def _host_memory_gib(run: RunFile) -> int:
@@ -461,9 +484,15 @@ def _skypilot(options: argparse.Namespace) -> int:
             " cluster: put dump_folder on a bucket or a file system that all nodes mount."
         )
     setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
-    return _print_yaml(
-        skypilot.task(run, name, setup, options.accelerator, options.port, options.network_tier)
+    task = skypilot.task(run, name, setup, options.accelerator, options.port, options.network_tier)
+    if (file := _store_secret_arguments(run)) is None:
+        return _print_yaml(task)
+    variable = secret_arguments.VARIABLE
+    step = (
+        "launch.env may hold secrets, so a private file has its overrides. Launch the task like this:\n"
+        f'  {variable}="$(cat {shlex.quote(str(file))})" sky launch ... --secret {variable}'
     )
+    return _print_with_step(task, step)
 
 
 def _examples_parser() -> Parser:

@@ -6,6 +6,7 @@ Flags and the program become overrides, so that a launcher, its agents and a ren
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import re
 import shlex
@@ -15,8 +16,10 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from lighthouse.common.command_line import PROGRAM, Parser, UsageError, whole
+from torchft_plus.core.config import secret_arguments
 from torchft_plus.core.config.overrides import as_toml, parse_overrides
 from torchft_plus.core.config.run_file import NO_FILE, Launch
+from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.updates.program import entry_point
 
 _RENDEZVOUS = "the launcher chooses each group's address and port"
@@ -133,7 +136,7 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
     takes_flags = "--replicas" in parser.flags
     found = _sort(parser, list(words), takes_flags)
     options = parser.read(found.own)
-    options.overrides = found.overrides
+    options.overrides = [*take_secret_arguments(), *secret_arguments.with_values(found.overrides, os.environ)]
     if takes_flags:
         given = {key for section, key, _ in parse_overrides(found.overrides) if section == "launch"}
         settings = _settings(options, found.command)
@@ -150,6 +153,19 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
     for note in found.notes:
         print(f"{PROGRAM}: warning: {note}.", file=sys.stderr)
     return options
+
+
+def take_secret_arguments() -> list[str]:
+    """Return the overrides in the environment, and remove them: a run that the job starts must not get them."""
+    return secret_arguments.decoded(os.environ.pop(secret_arguments.VARIABLE, ""))
+
+
+def hide_secret_arguments() -> None:
+    """Take the secrets that the user has typed off this process's command line, and so off those of its forks."""
+    with contextlib.suppress(OSError):  # The system has no /proc.
+        shown = prctl.shown_command()
+        if (masked := secret_arguments.masked(shown)) != shown:
+            prctl.show_command(masked)
 
 
 def read_command(words: Sequence[str]) -> list[str]:

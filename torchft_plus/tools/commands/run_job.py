@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.secret_arguments import with_values
 from torchft_plus.core.launch.display.view import standard_console
 from torchft_plus.core.launch.verdict import Verdict
 from torchft_plus.tools.runs.run import load_for_launch, train
@@ -48,7 +49,7 @@ def run_job(
         raise TypeError(
             f'overrides is {overrides!r}, expected a list of strings such as ["--launch.replicas=4"].'
         )
-    run = _load(Path(file), overrides, hosts)
+    run = _load(Path(file), with_values(overrides, os.environ), hosts)
     if not run.launch.rehearse:
         return train(run, os.environ, standard_console())
     # It imports torch, which a launcher does not need.

@@ -27,7 +27,7 @@ from torchft_plus.core.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, Cha
 from torchft_plus.core.launch.recovery_needs import describe_recovery
 from torchft_plus.core.launch.run_paths import for_agent, for_launcher
 from torchft_plus.core.process import fault_orders
-from torchft_plus.tools.commands.run_arguments import add_run_flags
+from torchft_plus.tools.commands.run_arguments import add_run_flags, take_secret_arguments
 from torchft_plus.tools.goodput.absence import absence_of
 from torchft_plus.tools.goodput.run_batch import batch_of
 from torchft_plus.tools.runs.check import check
@@ -171,6 +171,7 @@ def _agent(options: argparse.Namespace) -> int:
     check_lighthouse("--launcher", options.launcher)
     if options.variables_from_stdin:
         os.environ.update(json.load(sys.stdin))
+        options.overrides = [*take_secret_arguments(), *options.overrides]
     logging.basicConfig(level=logging.INFO, format="%(asctime)s agent: %(message)s")
     folder = Path(Expander(os.environ).path(str(options.folder), "--folder"))
     run_file = launch_record.for_own_agent(options.file, options.overrides, folder)

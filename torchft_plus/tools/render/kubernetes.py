@@ -12,6 +12,7 @@ from typing import Any
 
 from lighthouse.common.kubernetes import DIGEST_LABEL, ON_DEMAND_LABEL
 from lighthouse.rpc import DEFAULT_PORT
+from torchft_plus.core.config import secret_arguments
 from torchft_plus.tools.render import LAUNCHER_PORT
 from torchft_plus.tools.render.kubernetes_pods import (
     MAX_INT32,
@@ -34,6 +35,7 @@ def manifests(values: Values) -> list[Object]:
     launcher_rules = _launcher_rules(values, [job_set["metadata"]["name"] for job_set in job_sets])
     return [
         *([] if values.token_secret else [_secret(values)]),
+        *([_run_secret(values)] if values.has_secrets else []),
         _config_map(values),
         *_account(values, "lighthouse", [_rule("coordination.k8s.io", "leases", "get", "create", "update")]),
         *_account(values, "launcher", launcher_rules),
@@ -54,8 +56,14 @@ def _secret(values: Values) -> Object:
     return _object(values, "v1", "Secret", "token", **body)
 
 
+def _run_secret(values: Values) -> Object:
+    data = {"run.toml": values.run_file, "arguments": secret_arguments.encoded(values.secret_arguments)}
+    return _object(values, "v1", "Secret", "run", type="torchft-plus/run", immutable=True, stringData=data)
+
+
 def _config_map(values: Values) -> Object:
-    data = {"run.toml": values.run_file, "digests": values.digests, values.digest_key: values.digest}
+    run_file = {} if values.has_secrets else {"run.toml": values.run_file}
+    data = run_file | {"digests": values.digests, values.digest_key: values.digest}
     return _object(values, "v1", "ConfigMap", "run", immutable=True, data=data)
 
 

@@ -16,6 +16,7 @@ from lighthouse.common.kubernetes import (
 )
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES
 from lighthouse.rpc import DEFAULT_PORT
+from torchft_plus.core.config import secret_arguments
 from torchft_plus.tools.render import LAUNCHER_PORT
 from torchft_plus.tools.render.kubernetes_values import Object, Values
 from torchft_plus.tools.render.pod_patch import apply_patches
@@ -171,6 +172,9 @@ def _pod(
     # run's, this key is missing, and the kubelet does not start the container.
     digest = {"configMapKeyRef": {"name": f"{values.name}-run", "key": values.digest_key}}
     environment.append({"name": DIGEST_VARIABLE, "valueFrom": digest})
+    if values.secret_arguments and "run" in volumes:
+        arguments = {"secretKeyRef": {"name": f"{values.name}-run", "key": "arguments"}}
+        environment.append({"name": secret_arguments.VARIABLE, "valueFrom": arguments})
     if values.tls_secret:
         files = {"tls_cert": "tls.crt", "tls_key": "tls.key", "tls_ca": "ca.crt"}
         environment += [{"name": VARIABLES[key], "value": f"{_TLS}/{file}"} for key, file in files.items()]
@@ -228,7 +232,9 @@ def _with_quantities_as_text(container: Object) -> Object:
 
 
 def _run_volumes(values: Values) -> dict[str, tuple[str, Object]]:
-    volumes = {"run": (_RUN_FILE.rpartition("/")[0], {"configMap": {"name": f"{values.name}-run"}})}
+    name = f"{values.name}-run"
+    source = {"secret": {"secretName": name}} if values.has_secrets else {"configMap": {"name": name}}
+    volumes = {"run": (_RUN_FILE.rpartition("/")[0], source)}
     if values.data_claim:
         volumes["data"] = (DATA, {"persistentVolumeClaim": {"claimName": values.data_claim}})
     return volumes

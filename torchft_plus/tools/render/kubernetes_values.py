@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from lighthouse import __version__
+from torchft_plus.core.config.secret_arguments import mentions_env
 
 Object = dict[str, Any]
 MAX_NAME_CHARS = 36
@@ -58,6 +59,12 @@ class Values:
     topology: str
     pod_patches: Sequence[Object]
     worker_pools: Sequence[Object] = ()
+    secret_arguments: Sequence[str] = ()
+
+    @property
+    def has_secrets(self) -> bool:
+        """Whether the run may set variables. Its file is then in the Secret NAME-run, instead of the ConfigMap."""
+        return bool(self.secret_arguments) or mentions_env(self.run_file)
 
     @property
     def all_groups(self) -> int:

@@ -7,7 +7,7 @@ import shlex
 from typing import Any
 
 from lighthouse.common.security import TOKEN_VARIABLE
-from torchft_plus.core.config import RunFile
+from torchft_plus.core.config import RunFile, secret_arguments
 from torchft_plus.tools.render import LAUNCHER_PORT
 
 _ENVIRONMENT = "~/.torchft-plus-venv"
@@ -96,7 +96,7 @@ def task(
         "num_nodes": len(hosts),
         "resources": resources,
         "workdir": ".",
-        "secrets": {TOKEN_VARIABLE: None},
+        "secrets": dict.fromkeys([TOKEN_VARIABLE, *[secret_arguments.VARIABLE] * bool(run.secret_arguments)]),
         "setup": setup,
         "run": _RUN.format(
             folder=shlex.quote(launch.folder or f"outputs/{name}"),

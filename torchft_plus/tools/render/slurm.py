@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchft_plus.core.config import RunFile
+from torchft_plus.core.config import RunFile, secret_arguments
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
@@ -127,14 +127,32 @@ def _identity(run: RunFile, directory: Path) -> str:
     """Return what tells this run from others of its name. Its rehearsal writes the same files, so it has the same."""
     launch = run.launch
     of_rehearsal = {("launch", key) for key in ("rehearse", "stock_command", "compare_with_stock")}
-    overrides = [one for one in parse_overrides(run.trainer_arguments) if one[:2] not in of_rehearsal]
+    overrides = [one for one in parse_overrides(run.arguments) if one[:2] not in of_rehearsal]
     settings = (run.training, run.fault_tolerance.autosave, launch.command, launch.env, overrides)
     parts = (str(directory), str(directory / run.path), settings)
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
-def batch_script(run: RunFile, name: str, python: str, directory: Path, options: SlurmOptions) -> str:
-    """Return the script for ``sbatch``. ``python`` and ``directory`` must be the same on all nodes."""
+def _reading_secrets(file: Path) -> list[str]:
+    """Return the lines that put the secret overrides into the environment, by builtins alone."""
+    return [
+        f"{secret_arguments.VARIABLE}=$(<{shlex.quote(str(file))}) || exit 2",
+        f"export {secret_arguments.VARIABLE}",
+    ]
+
+
+def batch_script(
+    run: RunFile,
+    name: str,
+    python: str,
+    directory: Path,
+    options: SlurmOptions,
+    secret_file: Path | None = None,
+) -> str:
+    """Return the script for ``sbatch``.
+
+    ``python``, ``directory`` and ``secret_file``, which has the run's secret overrides, must be the same on all nodes.
+    """
     launch = run.launch
     arguments = [str(run.path), *run.trainer_arguments]
     if launch.front_end is TORCHTITAN and saves(run):
@@ -172,6 +190,7 @@ def batch_script(run: RunFile, name: str, python: str, directory: Path, options:
         *[f"# Note: {warning}"] * bool(warning),
         f"cd {shlex.quote(str(directory))} || exit 1",
         *(f"{key}={value}" for key, value in variables.items()),
+        *(_reading_secrets(secret_file) if secret_file else ()),
         "job=$SLURM_JOB_ID",
         "export TORCHFT_PLUS_CHAIN=${TORCHFT_PLUS_CHAIN:-$job}",
     ]

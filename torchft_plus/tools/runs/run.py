@@ -242,6 +242,9 @@ def supervise(
     except LighthouseFailed as error:
         console.print(Text(str(error)), soft_wrap=True)
         return None
+    may_continue = launch_record.CHAIN_VARIABLE in environment and not outcome.summary.finished
+    if not (outcome.is_handed_over or may_continue):
+        launch_record.remove_secrets(folder, run_file)
     if folders := history.record.autosave_folders:
         from torchft_plus.scripting.autosave.launcher import clean_up  # TorchTitan runs without that package.
 

@@ -112,7 +112,7 @@ class Trials:
             *launch.command,
             *launch.stock_command,
             *launch.env.values(),
-            *self.run.trainer_arguments,
+            *self.run.arguments,
             "~",
             tempfile.gettempdir(),
         )

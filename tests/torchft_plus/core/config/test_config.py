@@ -222,8 +222,9 @@ def test_overrides_take_precedence_over_the_file_and_pass_through_to_the_trainer
             "50",
             "--metrics.enable_x",
         ),
-        *("--launch.env.OMP_NUM_THREADS", "2", "--fault_tolerance.job_id", "7"),
+        *("--fault_tolerance.job_id", "7"),
     )
+    assert run.secret_arguments == ("--launch.env.OMP_NUM_THREADS=2",)
 
 
 @pytest.mark.parametrize(

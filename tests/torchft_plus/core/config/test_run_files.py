@@ -119,7 +119,7 @@ REFUSED = {
     "replicas": (chaos("commit").replace("= 2", "= 1000000000"), "the limit is 10000"),
     "ranks": (file(launch="ranks_per_replica = 1e9"), "the limit is 100000"),
     "hosts": (file(launch="ranks_per_replica = 1e5\nhosts_per_replica = 1e5"), "the limit is 100000"),
-    "variable": (file(launch="env = { 'A=B' = 1 }"), "launch.env has 'A=B'"),
+    "variable": (file(launch="env = { 'A=B' = 1 }"), "launch.env has 'A=...'"),
     "event": (chaos("fetch-started"), 'did you mean "fetch_started"?'),
     "other-log": (chaos("fetch_started", "lighthouse"), "lighthouse never logs"),
     "unset": (file(launch="folder = '$UNSET/runs'"), "UNSET is not set"),

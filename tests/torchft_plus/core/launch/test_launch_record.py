@@ -69,7 +69,7 @@ def test_an_adopting_launcher_keeps_only_its_own_settings():
     FILE.write_text(TEXT.replace('"train"', '"valid"'))
     second = RunFile.load(FILE, [*ON_HOSTS, "--launch.address=new-host", "--fault_tolerance.exact_sums=true"])
     run = launch_record.adopted(second, Path())
-    assert (run.text, run.steps, run.trainer_arguments) == (TEXT, 20, first.trainer_arguments)
+    assert (run.text, run.steps, run.arguments) == (TEXT, 20, first.arguments)
     assert (run.fault_tolerance, run.launch.env) == (first.fault_tolerance, first.launch.env)
     assert run.launch.cluster.address == "new-host"
     Path(launch_record.FILE).write_text("{")

@@ -109,11 +109,13 @@ def test_the_start_the_summary_and_the_report_give_the_command():
         ("my run.toml", "--launch.replicas", "3", "--training.steps=5", "--", "python", "original.py"),
     ],
 )
-def test_the_pasted_command_describes_the_same_run_and_its_pass_counts(words):
+def test_the_pasted_command_describes_the_same_run_and_its_pass_counts(words, monkeypatch):
+    monkeypatch.setenv("FLAGS", "--fast $X")  # The command names the variable, and leaves out its value.
     Path("my run.toml").write_text(
         '[launch]\nreplicas = 2\npatch_trainers = true\ncommand = ["python", "train.py"]'
     )
     again = pasted(Launch(words).known.command)
+    assert "--fast" not in str(again)
     ours, theirs = run_of(words), run_of(again)
     assert (ours.launch, ours.fault_tolerance, ours.training) == (
         theirs.launch,

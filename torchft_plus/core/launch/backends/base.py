@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
 from lighthouse.common.io_queue import IoQueue
-from torchft_plus.core.config import RunFile
+from torchft_plus.core.config import RunFile, secret_arguments
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.launch import deadlines
@@ -38,7 +38,7 @@ class AgentCommand:
     environment: Mapping[str, str]
 
     def words(self, host: str, *, shared_folder: bool) -> list[str]:
-        """Return the agent's command line. ``host`` must have the run file at the same path."""
+        """Return the agent's command line, for ``host_environment``. ``host`` must have the run file at the same path."""
         autosave = self.run.fault_tolerance.autosave
         if without_password(autosave) != autosave:  # Every user can see a command line.
             autosave = ""
@@ -59,6 +59,8 @@ class AgentCommand:
     def host_environment(self) -> dict[str, str]:
         """Return the environment for an agent. ``TORCHFT_PLUS_BIND`` is dropped if it is the launcher's own address."""
         environment = dict(self.environment)
+        if self.run.secret_arguments:
+            environment[secret_arguments.VARIABLE] = secret_arguments.encoded(self.run.secret_arguments)
         bind = environment.get(BIND_VARIABLE)
         if bind and not is_interface(bind):
             with contextlib.suppress(

@@ -38,10 +38,10 @@ class SshBackend(CommandBackend):
         options = ["BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5"]
         words = [*agent.words(host, shared_folder=False), "--variables-from-stdin"]
         remote = f"cd {shlex.quote(os.getcwd())} && exec {shlex.join(words)}"
-        # These go over standard input, because other users could read the token on a command line.
+        # These go over standard input, because other users could read the token and launch.env on a command line.
         variables = {
             name: value
-            for name, value in agent.environment.items()
+            for name, value in agent.host_environment().items()
             if name.startswith("TORCHFT_PLUS_") and name != BIND_VARIABLE
         }
         command = [*self._ssh, *(f"-o{option}" for option in options), "-T", host, remote]

@@ -48,6 +48,8 @@ def comparison_status(
     else:
         place = "" if run.launch.is_local else ", on a machine with room for all groups"
         advice = f"To compare it, run this in {folder}{place}:"
+    if run.secret_arguments:
+        text += " The command below leaves out the values of variables: export them first, or add them."
     return StockComparison(state, f"{text} {advice}", _command(run, stock_command, is_rehearsed))
 
 
@@ -84,6 +86,7 @@ def _judge(launcher_parts: Mapping[str, str], last: Result | None, programs: Pro
 def _command(run: RunFile, stock_command: Sequence[str], is_rehearsed: bool) -> str:
     launch = run.launch
     overrides = _overrides(run.trainer_arguments)
+    overrides |= dict.fromkeys(word.partition("=")[0] for word in run.secret_arguments)
     words = [PROGRAM, "verify"]
     if is_rehearsed:
         words.append("--rehearse")

@@ -33,8 +33,19 @@ def allow_tracing_by(pid: int) -> None:
 
 
 def show_as(name: str, command: list[str]) -> None:
-    """Set the name that ``top`` shows and the command that ``ps`` shows, truncated to the length of the current one."""
+    """Like ``show_command``, and also set the name that ``top`` shows."""
     _prctl(_SET_NAME, name.encode())
+    show_command(command)
+
+
+def shown_command() -> list[str]:
+    """Return the command that ``ps`` shows."""
+    with open("/proc/self/cmdline", "rb") as file:
+        return [os.fsdecode(word) for word in file.read().split(b"\0")[:-1]]
+
+
+def show_command(command: list[str]) -> None:
+    """Set the command that ``ps`` shows, truncated to the length of the current one."""
     with open("/proc/self/stat", "rb") as stat:
         start, end = map(int, stat.read().rpartition(b")")[2].split()[_ARGUMENTS])
     text = b"\0".join(map(os.fsencode, command))[: end - start - 1]

@@ -5,6 +5,7 @@ Orders to a host name only the number, so no message carries a command (P9).
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -75,10 +76,13 @@ def create(versions: Path, number: int, run: RunFile) -> None:
         own_folders = {(versions.parent / name).resolve() for name in (versions.name, "events", "hosts")}
         found = project_files.below(roots, own_folders)
         _copy([*scripts, *project_files.named_by(command[place + 1 :]), *found], folder)
+        with contextlib.suppress(FileNotFoundError):  # The run file may be among the copies.
+            (folder / version_site.COPIES / run.path.resolve().relative_to("/")).chmod(0o600)
         if option_without_path(command[1:place]):
             command.insert(place, str(folder / "startup" / "sitecustomize.py"))
-        (folder / RUN_FILE).write_bytes(read_bounded(run.path) if run.text is None else run.text.encode())
-        origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.trainer_arguments}
+        text = read_bounded(run.path) if run.text is None else run.text
+        ownership.write_own(folder / RUN_FILE, text, private=True)
+        origin = {"directory": os.getcwd(), "file": str(run.path), "arguments": run.arguments}
         write(folder / PROGRAM, {"command": command, "env": env, "preload": preload_of(run), **origin})
     except OSError as error:
         raise ConfigError(f"launch.copy_code cannot copy the program to {folder}: {error}.") from error
@@ -178,5 +182,7 @@ def read(path: Path) -> dict[str, Any] | None:
 
 
 def write(path: Path, values: dict[str, Any]) -> None:
-    """Replace the file atomically. Raises OSError."""
-    ownership.write_own(path, json.dumps({"format": FORMAT, **values}, indent=1))
+    """Replace the file atomically. A program has the values of ``launch.env``, so its file is private. Raises OSError."""
+    ownership.write_own(
+        path, json.dumps({"format": FORMAT, **values}, indent=1), private=path.name == PROGRAM
+    )

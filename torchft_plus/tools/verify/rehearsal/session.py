@@ -137,8 +137,8 @@ class _StockJob:
         if self._blocker():
             return run
         launch = replace(run.launch, env=run.launch.env | {VARIABLE: self._recorder_settings.text()})
-        arguments = (*run.trainer_arguments, f"--launch.env.{VARIABLE}", self._recorder_settings.text())
-        return replace(run, launch=launch, trainer_arguments=arguments)
+        arguments = (*run.secret_arguments, f"--launch.env.{VARIABLE}={self._recorder_settings.text()}")
+        return replace(run, launch=launch, secret_arguments=arguments)
 
     def compare(self) -> Agreement:
         """Call when ``our_run`` has ended."""
@@ -190,7 +190,7 @@ def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings)
         "launch.max_restarts": "0",
         "fault_tolerance.lighthouse": "",
     }
-    arguments = [*run.trainer_arguments, *(f"--{key}={value}" for key, value in overrides.items())]
+    arguments = [*run.arguments, *(f"--{key}={value}" for key, value in overrides.items())]
     return replace(RunFile.load(run.path, arguments), chaos=(), warnings=())
 
 
