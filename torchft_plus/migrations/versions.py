@@ -38,6 +38,7 @@ def current_run_file(stored: Mapping[str, Any]) -> dict[str, Any]:
         if new is not None and value is not None:
             document[table][new.partition(".")[2]] = value
     _replace(document.get("fault_tolerance", {}), "on_death", _ON_DEATH)
+    _replace(document.get("launch", {}).get("env", {}), "TORCHFT_PLUS_ON_DEATH", _ON_DEATH)
     for entry in document.get("chaos", ()):
         _replace(entry, "at_event", RENAMED_KINDS)
     return document

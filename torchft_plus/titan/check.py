@@ -109,6 +109,8 @@ def _read(run: RunFile, elsewhere: bool) -> TitanConfig:
         if name not in ("REPLICA_ID", "WORLD_SIZE")
     }
     environment["TORCHFT_LIGHTHOUSE"] = run.fault_tolerance.lighthouse or "127.0.0.1:1"
+    if run.has_launch:
+        environment["TORCHFT_PLUS_LAUNCHED"] = "1"
     return read(
         ["--job.config_file", str(run.path), *run.trainer_arguments], environment, elsewhere=elsewhere
     )

@@ -11,17 +11,17 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Any
 
 from lighthouse.common.addresses import IN_FILE
 from lighthouse.common.security import Security
-from torchft_plus.core.config import ConfigError, FaultTolerance, RunFile, apply_overrides, check_lighthouse
+from torchft_plus.core.config import ConfigError, FaultTolerance, RunFile, check_lighthouse
 from torchft_plus.core.config.options import Options
-from torchft_plus.core.config.overrides import parse_overrides
+from torchft_plus.core.config.overrides import Override, parse_overrides
 from torchft_plus.core.config.paths import Expander
-from torchft_plus.core.config.run_file import AUTOSAVE_UNDER_TITAN
-from torchft_plus.core.config.tables import load_table
+from torchft_plus.core.config.resolution import resolve
+from torchft_plus.core.config.run_file import AUTOSAVE_UNDER_TITAN, NO_FILE
+from torchft_plus.core.config.variables import OF_GROUP
 from torchft_plus.core.device.environment import watchdog_floor_s
 from torchft_plus.core.process.verify_orders import STOCK_VARIABLE
 from torchft_plus.titan.command_line import split
@@ -57,6 +57,8 @@ class TitanConfig:
     """torchtitan's folder for all groups, in which each has its own. Set by ``for_group``."""
     saves_unfinished: bool = True
     """Whether a job without a checkpointer saves when it ends early. False after ``checkpointer = false``."""
+    names_resume_step: bool = False
+    """Whether the command line has ``--resume-step``, which needs checkpoints."""
     lighthouse: str = ""
     """host:port."""
     security: Security = field(default_factory=Security)
@@ -112,8 +114,7 @@ def read(
 
     Args:
         arguments: The command line without the program name.
-        environment: ``REPLICA_ID`` overrides the file's ``replica_id`` (the command line overrides both), and
-            ``TORCHFT_LIGHTHOUSE`` overrides its ``lighthouse``. Also used to expand variables in paths.
+        environment: Its variables override the file, and the command line overrides both. Also used to expand paths.
         elsewhere: The run is only being checked here, so the files and variables that it names need not exist.
         has_gpu: This process is a rank with a GPU, which torchtitan uses whatever the run file says.
 
@@ -121,22 +122,18 @@ def read(
         ConfigError: The configuration is invalid. The message names the key and the fix.
     """
     line = split(arguments)
-    if line.file is None:
-        run = RunFile.from_document(Path(), apply_overrides({}, line.own), launches=False)
-    else:
-        run = RunFile.read(
-            line.file, line.own, may_be_empty=bool(line.function or line.theirs), launches=False
-        )
-    named = any((section, key) == ("fault_tolerance", "replica_id") for section, key, _ in line.own)
-    table = run.fault_tolerance if named else _named_by_launcher(run.fault_tolerance, environment)
+    run = RunFile.read(
+        line.file or NO_FILE,
+        line.own,
+        environment=environment,
+        may_be_empty=bool(line.function or line.theirs),
+        launches=False,
+    )
+    table = run.fault_tolerance
     if environment.get(STOCK_VARIABLE):
         table = replace(table, enable=False)
+    table, notes = _placed(table, line.own, environment, elsewhere)
     paths = Expander(environment, elsewhere)
-    given = environment.get("TORCHFT_LIGHTHOUSE", "")
-    written = table.lighthouse
-    if written.startswith(IN_FILE):
-        file = Expander(environment, elsewhere or bool(given) or not table.enable)
-        written = IN_FILE + file.path(written.removeprefix(IN_FILE), "fault_tolerance.lighthouse")
     config = TitanConfig(
         fault_tolerance=table,
         replica_index=_index(table),
@@ -144,13 +141,14 @@ def read(
         group_ranks=run.launch.ranks_per_replica if run.has_launch else _world_size(environment),
         on_gpus=has_gpu or run.uses_gpus,
         saves_unfinished=run.training.get("checkpointer") is not False,
-        lighthouse=_bare_address(given or written),
+        names_resume_step=any(re.match(r"--resume.step\b", word) for word in line.theirs),
+        lighthouse=table.lighthouse,
     )
     if table.enable:
         config = replace(
             config,
             security=Security() if elsewhere else run.security.resolve(environment),
-            notes=_overridden(replace(run.fault_tolerance, lighthouse=written), config),
+            notes=notes,
         )
     if (function := line.function or run.training.get("run")) is not None:
         if not isinstance(function, str) or not re.fullmatch(r"\w+(\.\w+)*:\w+", function):
@@ -159,9 +157,8 @@ def read(
         native = tuple(paths.flags(line.theirs))
         warnings = (*run.warnings, *paths.warnings)
         return replace(config, function=function, function_values=values, native=native, warnings=warnings)
-    document, rest = override(run.training, parse_overrides(line.theirs))
-    if not config.saves_unfinished:
-        document = without_checkpointer(document)
+    written = run.training if config.saves_unfinished else without_checkpointer(run.training)
+    document, rest = override(written, parse_overrides(line.theirs))
     job: Any = document.get("job")
     custom = isinstance(job, dict) and bool(document["job"].get("custom_config_module"))
     tables = check_tables(document, open_ended=custom)
@@ -191,6 +188,8 @@ def for_group(config: TitanConfig) -> TitanConfig:
     """
     tables = config.tables
     _check_finite(tables)
+    if config.names_resume_step and not tables.get("checkpoint", {}).get("enable"):
+        raise ConfigError("--resume-step needs checkpoints: enable them.")
     if not config.fault_tolerance.enable:
         return config
     _check_enabled(config)
@@ -258,17 +257,34 @@ def _bare_address(address: str) -> str:
     return re.sub(r"^https?://|/$", "", address)
 
 
-def _overridden(written: FaultTolerance, config: TitanConfig) -> tuple[str, ...]:
-    notes: list[str] = []
-    if written.lighthouse and config.lighthouse != _bare_address(written.lighthouse):
-        notes.append(
-            f"TORCHFT_LIGHTHOUSE={config.lighthouse} overrides fault_tolerance.lighthouse = {written.lighthouse!r}"
-        )
-    if written.replica_id and written.replica_name != config.replica_name:
-        notes.append(
-            f"REPLICA_ID={config.replica_name} overrides fault_tolerance.replica_id = {written.replica_id!r}"
-        )
-    return tuple(notes)
+def _placed(
+    table: FaultTolerance, overrides: Sequence[Override], environment: Mapping[str, str], elsewhere: bool
+) -> tuple[FaultTolerance, tuple[str, ...]]:
+    """Return ``table`` with this group's name and Lighthouse, and a note for each that a variable has overridden."""
+    named = [key for section, key, text in overrides if section == "fault_tolerance" and text]
+    if environment.get("TORCHFT_PLUS_LAUNCHED"):
+        named = []  # The launcher has chosen both, and passes the same overrides on to all its groups.
+    written = {key: getattr(table, key) for key in OF_GROUP}
+    given = {key: value for key, value in written.items() if key in named}
+    found = resolve(FaultTolerance, OF_GROUP, given=given, environment=environment, file=written)
+    name = found.values["replica_id"]
+    address = found.values["lighthouse"]
+    if address.startswith(IN_FILE) and "lighthouse" not in found.variables:
+        paths = Expander(environment, elsewhere or not table.enable)
+        address = IN_FILE + paths.path(address.removeprefix(IN_FILE), "fault_tolerance.lighthouse")
+    placed = replace(
+        table, replica_id=int(name) if str(name).isdecimal() else name, lighthouse=_bare_address(address)
+    )
+    has_changed = {
+        "replica_id": placed.replica_name != table.replica_name,
+        "lighthouse": placed.lighthouse != _bare_address(table.lighthouse),
+    }
+    notes = [
+        f"{variable}={environment[variable]} overrides fault_tolerance.{key} = {written[key]!r}"
+        for key, variable in found.variables.items()
+        if written[key] and has_changed[key]
+    ]
+    return placed, tuple(notes)
 
 
 def share_batch(config: TitanConfig) -> TitanConfig:
@@ -307,15 +323,6 @@ def own_folder(tables: Tables, replica_name: str) -> Tables:
     if "://" not in folder:
         checkpoint["folder"] = os.path.abspath(os.path.join(base, folder))
     return {**tables, "job": job, "checkpoint": checkpoint}
-
-
-def _named_by_launcher(table: FaultTolerance, environment: Mapping[str, str]) -> FaultTolerance:
-    name = environment.get("REPLICA_ID", "")
-    if not name:
-        return table
-    value = int(name) if name.isdecimal() else name
-    load_table(FaultTolerance, {"replica_id": value}, "REPLICA_ID")
-    return replace(table, replica_id=value)
 
 
 def _index(table: FaultTolerance) -> int:

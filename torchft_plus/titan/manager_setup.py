@@ -78,6 +78,7 @@ def connect(config: TitanConfig) -> Manager:
     manager = TitanManager(chosen, settings, config.replica_index, config.group_size)
     job = job_of(manager)
     job.peers.starting_groups = config.batch_groups
+    job.peers.output_folder = config.dump_folder
     job.end.prints_verdict = True
     return manager
 
@@ -102,7 +103,7 @@ def settings_of(config: TitanConfig) -> Settings:
         replica_id=config.replica_name,
         security=config.security,
         may_run_alone=False,
-        **table.options(),
+        resolved=table,
     )
 
 

@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any, Literal, cast
 
 from torchft_plus.core.config import ConfigError
-from torchft_plus.core.config.overrides import Override, override_value
+from torchft_plus.core.config.overrides import Override, as_arguments, override_value
 from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.config.tables import load_table
 
@@ -267,6 +267,8 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
     result: dict[str, Any] = copy.deepcopy(dict(document))
     rest: list[str] = []
     for section, key, text in overrides:
+        if not section:
+            section, key = _place_of(key)
         path, leaf = f"{section}.{key}".rsplit(".", 1)
         kinds = SECTIONS.get(path, {})
         negated = leaf.removeprefix("no_")
@@ -276,7 +278,7 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
             leaf = negated
             value = False
         else:
-            rest += [f"--{section}.{key}"] if text is None else [f"--{section}.{key}", text]
+            rest += as_arguments([(section, key, text)])
             continue
         table = result
         for part in path.split("."):
@@ -285,6 +287,22 @@ def override(document: Mapping[str, Any], overrides: Sequence[Override]) -> tupl
                 raise ConfigError(f"--{section}.{key} cannot be set, because {part} is not a table.")
         table[leaf] = value
     return result, rest
+
+
+def _place_of(key: str) -> tuple[str, str]:
+    """Return the table and the key that stand for a recipe's top-level key or flag. Raises ConfigError."""
+    places = {
+        "dump_folder": ("job", "dump_folder"),
+        "hf_assets_path": ("model", "hf_assets_path"),
+        "resume_step": ("checkpoint", "load_step"),
+        "checkpointer": ("checkpoint", "enable"),
+        "override": ("override", "imports"),
+    }
+    if key not in places:
+        raise ConfigError(
+            f"'--{key}' is not understood without a recipe: write overrides as --section.key value."
+        )
+    return places[key]
 
 
 def _value(text: str | None, kind: Any, name: str) -> Any:

@@ -7,8 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from torchft_plus.core.config.errors import ConfigError
-from torchft_plus.core.config.options import variable_of
-from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.resolution import resolve, variables_of
 from torchft_plus.core.config.tables import load_table, number
 
 BatchMode = Literal["elastic", "constant", "wait"]
@@ -45,10 +44,6 @@ class LoaderOptions(MicrobatchOptions):
     """None: "constant" if the loop allows it, and otherwise "wait"."""
     virtual_groups: int = number(0, 0, most=MAX_MICRO_BATCHES)
     """0: as in the checkpoint, else the most groups that the launcher may run."""
-
-    def variables(self) -> dict[str, str]:
-        """Return the environment variables from which ``resolve_batch`` reads the same values."""
-        return {variable_of(key): str(getattr(self, key)) for key in self.changed(LoaderOptions)}
 
     def changed(self, table: type[MicrobatchOptions]) -> list[str]:
         """Return the keys of ``table`` that differ from their defaults."""
@@ -98,11 +93,9 @@ def resolve_batch(
     Raises:
         ConfigError: an argument is unknown or invalid, or does not apply to the mode.
     """
-    values = {key: value for key, value in arguments.items() if value is not None}
-    for field in fields(LoaderOptions):
-        if field.name not in values and (text := environment.get(variable := variable_of(field.name))):
-            values[field.name] = override_value(text, field.type, variable)
-    options = load_table(LoaderOptions, {"batch": default} | values, "prepare")
+    given = {key: value for key, value in arguments.items() if value is not None}
+    found = resolve(LoaderOptions, variables_of(LoaderOptions), given=given, environment=environment)
+    options = load_table(LoaderOptions, {"batch": default} | found.values, "prepare")
     if options.batch != "constant" and (keys := _constant_keys(options)):
         raise ConfigError(
             f'{keys[0]} needs batch="constant", but batch is "{options.batch}": change one of the two.'

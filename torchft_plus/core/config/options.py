@@ -11,7 +11,8 @@ from lighthouse.common import policy
 from lighthouse.common.reservations import Code
 from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_MS, Timeouts
 from torchft_plus.core.config.errors import ConfigError
-from torchft_plus.core.config.overrides import override_value
+from torchft_plus.core.config.resolution import resolve, split_list, variables_of
+from torchft_plus.core.config.resolution import variable_of as variable_of
 from torchft_plus.core.config.spellings import OFF_WORDS
 from torchft_plus.core.config.tables import load_table, number
 
@@ -116,18 +117,6 @@ class Options:
         """Return the fields of this table that are set, without those of a subclass."""
         return _given({field.name: getattr(self, field.name) for field in fields(Options)})
 
-    def variables(self) -> dict[str, str]:
-        """Return the environment variables from which ``resolve_options`` reads the same values."""
-        return {
-            variable_of(key): str(value) if isinstance(value, str | int | float) else ",".join(value)
-            for key, value in self.options().items()
-        }
-
-
-def variable_of(key: str) -> str:
-    """Return the name of a setting's environment variable."""
-    return f"TORCHFT_PLUS_{key.upper()}"
-
 
 def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]) -> Options:
     """Take each setting from its argument, else from its variable, else its default.
@@ -135,21 +124,13 @@ def resolve_options(arguments: Mapping[str, Any], environment: Mapping[str, str]
     Raises:
         ConfigError: an argument is unknown, or a value has the wrong type or range.
     """
-    values = _given(arguments)
+    given = _given(arguments)
     for field in fields(Options):
-        key = field.name
-        variable = variable_of(field.name)
-        if get_origin(field.type) is tuple:
-            items = values.get(key, environment.get(variable, field.default))
-            if isinstance(items, str):
-                items = items.replace(",", " ").split()
-            values[key] = list(items) if isinstance(items, Iterable) else items
-        elif key not in values and environment.get(variable):
-            values[key] = override_value(environment[variable], field.type, variable)
-            load_table(
-                Options, {key: values[key]}, f"{variable}: Manager"
-            )  # This makes an error name the variable.
-    return load_table(Options, values, "Manager")
+        items = given.get(field.name)
+        if get_origin(field.type) is tuple and isinstance(items, Iterable):
+            given[field.name] = split_list(items) if isinstance(items, str) else list(items)
+    found = resolve(Options, variables_of(Options), given=given, environment=environment)
+    return load_table(Options, found.values, "Manager")
 
 
 def _given(values: Mapping[str, Any]) -> dict[str, Any]:

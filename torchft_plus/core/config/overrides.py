@@ -1,4 +1,4 @@
-"""Reads and writes overrides: ``--section.key value`` on a command line, and the text of a setting's variable."""
+"""Reads and writes overrides: ``--[section.]key value`` on a command line, and the text of a setting's variable."""
 
 import json
 import re
@@ -10,11 +10,11 @@ from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.spellings import alternatives, respell
 
 Override = tuple[str, str, str | None]
-"""(section, key, value as text; None for a bare flag)"""
+"""(section, or "" for a top-level key; key; value as text, or None for a bare flag)"""
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[Override]:
-    """Split ``--section.key value``, ``--section.key=value`` and bare ``--section.key`` (a flag).
+    """Split ``--section.key value``, ``--section.key=value`` and bare ``--section.key`` (a flag). The section may be absent.
 
     Returns:
         (section, key, value) in order; value is None for a bare flag. Dashes in names become underscores.
@@ -26,14 +26,34 @@ def parse_overrides(arguments: Sequence[str]) -> list[Override]:
     rest = list(arguments)
     while rest:
         word = rest.pop(0)
-        match = re.fullmatch(r"--([A-Za-z][\w-]*)\.([A-Za-z][\w.-]*)(?:=(.*))?", word, re.DOTALL)
+        match = re.fullmatch(
+            r"--(?:([A-Za-z][\w-]*)\.)?([A-Za-z][\w-]*(?(1)[\w.-]*))(?:=(.*))?", word, re.DOTALL
+        )
         if match is None:
-            raise ConfigError(f"{word!r} is not understood: write overrides as --section.key value.")
-        section, key, value = match.groups()
+            name = word.partition("=")[0]  # The value may be a secret.
+            raise ConfigError(f"{name!r} is not understood: write overrides as --section.key value.")
+        section, key, value = match[1] or "", match[2], match[3]
         if value is None and rest and not rest[0].startswith("--"):
             value = rest.pop(0)
         found.append((section.replace("-", "_"), key.replace("-", "_"), value))
     return found
+
+
+def flag_of(section: str, key: str) -> str:
+    """Return the flag that overrides a key."""
+    return f"--{section}.{key}" if section else f"--{key}"
+
+
+def as_arguments(overrides: Sequence[Override]) -> list[str]:
+    """Return the words from which ``parse_overrides`` reads ``overrides``."""
+    words: list[str] = []
+    for section, key, text in overrides:
+        flag = flag_of(section, key)
+        if text is None:
+            words.append(flag)
+        else:
+            words += [f"{flag}={text}"] if text.startswith("--") else [flag, text]
+    return words
 
 
 def override_value(text: str | None, kind: Any, name: str) -> Any:

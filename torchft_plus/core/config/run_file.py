@@ -36,13 +36,21 @@ from torchft_plus.core.config.conflicts import conflict_with_exact_sums
 from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.front_ends import SCRIPT, TORCHTITAN, FrontEndTraits
 from torchft_plus.core.config.options import Options
-from torchft_plus.core.config.overrides import Override, override_value, parse_overrides
+from torchft_plus.core.config.overrides import (
+    Override,
+    as_arguments,
+    flag_of,
+    override_value,
+    parse_overrides,
+)
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.restarts import MAX_HOSTS, RestartOptions, check_restarts
 from torchft_plus.core.config.secret_arguments import is_secret
 from torchft_plus.core.config.spellings import respell
 from torchft_plus.core.config.tables import keys_of, load_table, number
+from torchft_plus.core.config.top_level import check_top_level
 from torchft_plus.core.config.unused_keys import unused_keys
+from torchft_plus.core.config.variables import apply_variables, exported
 from torchft_plus.core.config.windows import WindowOptions, check_windows
 from torchft_plus.core.config.workers import WorkerLayout, WorkerPool, check_variables, check_workers
 from torchft_plus.migrations.versions import current_run_file, is_stored_copy
@@ -61,8 +69,8 @@ NO_FILE = Path(os.devnull)
 OWN_TABLES = ("fault_tolerance", "launch", "lighthouse", "security", "chaos")
 
 AUTOSAVE_UNDER_TITAN = (
-    "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it, and set"
-    " checkpointer.interval for a recipe, or checkpoint.enable = true in TOML tables."
+    "fault_tolerance.autosave is not for TorchTitan, which resumes from its own checkpoints: remove it and its variable,"
+    " and set checkpointer.interval for a recipe, or checkpoint.enable = true in TOML tables."
 )
 
 
@@ -276,20 +284,25 @@ def _misspelt(name: str) -> str:
 
 
 def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) -> dict[str, Any]:
-    """Return a copy of ``document`` with the overrides of our tables and of ``training.steps`` applied.
+    """Return a copy of ``document`` with the overrides of the keys that we read applied. The trainer applies the rest.
 
     Raises:
-        ConfigError: an override of ``[[chaos]]``, or a value that is missing.
+        ConfigError: a flag is misspelt or names a key within ``[[chaos]]``, or a value is missing.
     """
     result = {
         name: dict(cast(Mapping[str, Any], t)) if isinstance(t, Mapping) else t
         for name, t in document.items()
     }
     for section, key, text in overrides:
+        if not section:
+            _set_top_level(result, key, text)
+            continue
         if section == "chaos":
             raise ConfigError(
-                "--chaos.* cannot be given on the command line: edit the [[chaos]] entries of the file."
+                "--chaos.* names no entry of [[chaos]]: edit the file, or replace all entries with --chaos '[{...}]'."
             )
+        if section not in TABLES and isinstance(result.get(section), bool):
+            del result[section]  # A key within an optional component creates it.
         if near := _misspelt(section):
             raise ConfigError(f"--{section}.{key} names no known table; did you mean --{near}.{key}?")
         if not isinstance(result.get(section, {}), dict):
@@ -309,7 +322,19 @@ def apply_overrides(document: Mapping[str, Any], overrides: Sequence[Override]) 
             cast(dict[str, Any], result.setdefault(section, {}))[key] = override_value(
                 text, int, "training.steps"
             )
+    for key in (key for section, key, _ in overrides if not section):
+        check_top_level(key, result, TABLES)
     return result
+
+
+def _set_top_level(document: dict[str, Any], key: str, text: str | None) -> None:
+    if key in ("run", "chaos"):
+        document[key] = override_value(text, str if key == "run" else list, key)
+    elif key == "checkpointer" and override_value(text, bool, key) is False:
+        document[key] = False
+        document.pop("checkpoint", None)  # Its name before torchtitan 0.4.
+    elif key == "checkpointer" and document.get(key) is False:
+        del document[key]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -341,6 +366,11 @@ class RunFile:
     def arguments(self) -> tuple[str, ...]:
         """All overrides, with which ``load`` gives this run again."""
         return (*self.trainer_arguments, *self.secret_arguments)
+
+    @property
+    def settings_variables(self) -> dict[str, str]:
+        """The variables that hand ``[fault_tolerance]`` to the ranks and workers."""
+        return exported(self.fault_tolerance, parse_overrides(self.trainer_arguments))
 
     @property
     def sets_variables(self) -> bool:
@@ -405,13 +435,18 @@ class RunFile:
         return tuple(f"replica_{index}" for index in range(self.launch.most_replicas))
 
     @classmethod
-    def load(cls, path: Path, arguments: Sequence[str] = ()) -> "RunFile":
-        """Read and check a run file with overrides from the command line.
+    def load(
+        cls, path: Path, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
+    ) -> "RunFile":
+        """Read and check a run file, which the variables in ``environment`` override, and ``arguments`` override both.
+
+        The variables that apply are added to the run's ``arguments``. So only the command that a user has started passes
+        an ``environment``, and whoever reads the same run again needs none.
 
         Raises:
             ConfigError: the file cannot be read or is no TOML, or a key, type, range or combination is wrong.
         """
-        return cls.read(path, parse_overrides(arguments))
+        return cls.read(path, parse_overrides(arguments), environment=environment)
 
     @classmethod
     def read(
@@ -419,6 +454,7 @@ class RunFile:
         path: Path,
         overrides: Sequence[Override],
         *,
+        environment: Mapping[str, str] | None = None,
         may_be_empty: bool = False,
         text: str | None = None,
         launches: bool = True,
@@ -435,8 +471,14 @@ class RunFile:
             raise ConfigError(
                 f"{path} is empty: a run file needs at least [fault_tolerance] with enable = true."
             )
-        run = cls.from_document(path, document, overrides, launches=launches)
-        return run if path == NO_FILE else replace(run, text=text)
+        applied = apply_variables(document, overrides, environment or {}, TABLES, launches=launches)
+        try:
+            run = cls.from_document(
+                path, applied.document, [*applied.overrides, *overrides], launches=launches
+            )
+        except ConfigError as error:
+            raise ConfigError(applied.with_sources(str(error))) from error
+        return replace(run, text=None if path == NO_FILE else text, warnings=(*applied.notes, *run.warnings))
 
     @classmethod
     def from_document(
@@ -459,7 +501,7 @@ class RunFile:
         if not isinstance(entries, list):
             raise ConfigError("chaos is a single table, expected a list of tables: write [[chaos]].")
         document = _with_numbers_as_text(document)
-        flags = [(f"--{section}.{key}", value) for section, key, value in overrides]
+        secret = [one for one in overrides if is_secret(flag_of(one[0], one[1]), one[2])]
         run = cls(
             path=path,
             fault_tolerance=load_table(
@@ -474,16 +516,8 @@ class RunFile:
                 for index, entry in enumerate(cast(list[Mapping[str, Any]], entries))
             ),
             training={name: table for name, table in document.items() if name not in OWN_TABLES},
-            trainer_arguments=tuple(
-                word
-                for flag, value in flags
-                if not is_secret(flag, value)
-                for word in (flag, value)
-                if word is not None
-            ),
-            secret_arguments=tuple(
-                f"{flag}={value or ''}" for flag, value in flags if is_secret(flag, value)
-            ),
+            trainer_arguments=tuple(as_arguments([one for one in overrides if one not in secret])),
+            secret_arguments=tuple(f"{flag_of(section, key)}={text or ''}" for section, key, text in secret),
         )
         _check_fault_tolerance(run.fault_tolerance)
         if run.has_launch:
@@ -492,7 +526,7 @@ class RunFile:
                 run = _check_launch(run, "lighthouse" in document)
         elif run.chaos:
             raise ConfigError("[[chaos]] needs a [launch] table, because the launcher injects the faults.")
-        unused = unused_keys(document, path.name, run.fault_tolerance, run.launch.is_local)
+        unused = unused_keys(document, path.name, run.launch.is_local)
         return replace(run, warnings=tuple(unused))
 
 

@@ -25,18 +25,17 @@ SET_BY_LAUNCHER = {
 """The variables that identify a rank, its group and its run."""
 
 
-def unused_keys(document: Mapping[str, Any], file_name: str, options: Options, is_local: bool) -> list[str]:
+def unused_keys(document: Mapping[str, Any], file_name: str, is_local: bool) -> list[str]:
     """Return a warning for each such key.
 
     Args:
         document: the run file with its overrides, after its tables have been checked.
         file_name: a ``launch.command`` that names the file is assumed to read it.
-        options: what ``[fault_tolerance]`` passes on to a Manager.
         is_local: ``launch.backend`` is "local".
     """
     keys = list(document.get("fault_tolerance", {}))
     if "launch" in document:
-        found = _with_launcher(document["launch"], keys, file_name, options, is_local)
+        found = _with_launcher(document["launch"], keys, file_name, is_local)
     else:
         found = _without_launcher(document, keys)
     return [f"{key} has no effect, because {reason}" for key, reason in found]
@@ -50,7 +49,7 @@ def _without_launcher(document: Mapping[str, Any], keys: list[str]) -> Iterator[
 
 
 def _with_launcher(
-    launch: Mapping[str, Any], keys: list[str], file_name: str, options: Options, is_local: bool
+    launch: Mapping[str, Any], keys: list[str], file_name: str, is_local: bool
 ) -> Iterator[tuple[str, str]]:
     if "replica_id" in keys:
         yield "fault_tolerance.replica_id", "the launcher names the groups"
@@ -71,6 +70,3 @@ def _with_launcher(
     for name in launch.get("env", {}):
         if name in SET_BY_LAUNCHER:
             yield f"launch.env.{name}", "the launcher sets this variable"
-        elif name in options.variables():
-            key = name.removeprefix("TORCHFT_PLUS_").lower()
-            yield f"launch.env.{name}", f"the launcher sets this variable from fault_tolerance.{key}"

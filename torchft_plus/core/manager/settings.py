@@ -95,10 +95,12 @@ class Settings(Options):
         security: Security | None = None,
         environment: Mapping[str, str] | None = None,
         may_run_alone: bool = False,
+        resolved: Options | None = None,
         **options: Any,
     ) -> Settings:
         """Build the settings, taking missing arguments from the environment. ``options`` are fields of ``Options``.
 
+        ``resolved`` replaces them if a run file has been read, together with the variables and the command line.
         With ``may_run_alone``, a job of one group needs no Lighthouse address. ``manager.start.alone`` then completes the settings.
 
         Raises:
@@ -142,7 +144,7 @@ class Settings(Options):
         # Digits at the end of a name are the group's index, and a group that has one waits for group 0.
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}_unnamed"
         try:
-            chosen = _with_expanded_paths(resolve_options(options, env), env)
+            chosen = _with_expanded_paths(resolved or resolve_options(options, env), env)
             timeouts = Timeouts(chosen.timeout_ms, chosen.outage_limit_ms)
         except ValueError as error:
             raise SettingsError(str(error)) from error

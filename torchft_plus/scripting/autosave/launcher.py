@@ -18,7 +18,6 @@ from lighthouse.history.event import Event
 from lighthouse.history.programs import some
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.autosave_location import expand_autosave
-from torchft_plus.core.config.options import resolve_options
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.urls import local_path, without_password
 from torchft_plus.core.launch.updates.program import entry_point
@@ -114,7 +113,7 @@ class _Folder:
             )
         record = self._read(RECORD)
         environment = {**os.environ, **run.launch.env}
-        accepted = resolve_options({}, environment | run.fault_tolerance.variables()).accepted()
+        accepted = run.fault_tolerance.accepted()
         chain = environment.get("TORCHFT_PLUS_CHAIN")
         is_own_chain = bool(chain) and record.get("launch") == chain
         command = run.launch.command

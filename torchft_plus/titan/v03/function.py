@@ -13,6 +13,7 @@ from torchtitan.config.manager import ConfigManager
 from torchtitan.trainer import Trainer
 
 from torchft_plus.core.config import ConfigError
+from torchft_plus.titan.command_line import renamed
 from torchft_plus.titan.config import TitanConfig, for_group, without_checkpointer
 from torchft_plus.titan.fields import with_values
 from torchft_plus.titan.schema import Tables
@@ -48,7 +49,7 @@ def call(config: TitanConfig) -> TitanConfig:
     values = config.function_values
     values = values if config.saves_unfinished else without_checkpointer(values)
     made = with_values(made, values, validate=False)  # The next line validates.
-    made = apply_command_line(made, config.native)
+    made = apply_command_line(made, renamed(config.native, {"--resume_step": "--checkpoint.load_step"}))
     before = _tables(made)
     config = for_group(dataclasses.replace(config, tables=before, made=made, notes=(*config.notes, *notes)))
     made.dump_folder = config.tables["job"]["dump_folder"]

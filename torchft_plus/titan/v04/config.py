@@ -46,7 +46,7 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.titan import conversion
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.conversion import Table
-from torchft_plus.titan.fields import with_values
+from torchft_plus.titan.fields import Flag, with_values
 from torchft_plus.titan.schema import Tables
 from torchft_plus.titan.v04.attention import use_plain_attention
 from torchft_plus.titan.v04.flags import parse_flags
@@ -55,6 +55,7 @@ from torchft_plus.titan.v04.installed import TITAN
 _table = functools.partial(Table, version=TITAN.version)
 
 _REGIONS = "model.local_compile_regions"
+_SWITCHED_ON = (Flag(None), Flag("true"), Flag("True"))
 _FIXED_BY_TABLES = (
     "dump_folder",
     "checkpointer",
@@ -108,7 +109,8 @@ def with_dotted_values(made: Any, values: dict[str, Any]) -> Any:
             if not isinstance(table.get(part), dict):
                 table[part] = {}
             table = table[part]
-        table[key] = value
+        if not (isinstance(table.get(key), dict) and value in _SWITCHED_ON):  # It keeps the keys set so far.
+            table[key] = value
     return with_values(made, nested, validate=True)
 
 

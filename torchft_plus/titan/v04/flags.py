@@ -11,7 +11,7 @@ from torchtitan.config.override import parse_cli_imports
 from torchft_plus.core.config import ConfigError
 from torchft_plus.titan.fields import Flag
 
-_STOCK_FLAGS = {"output_dir": "dump_folder", "comm_backend": "comm.backend"}
+_STOCK_FLAGS = {"comm_backend": "comm.backend"}
 _SUBCOMMAND = r"activation.checkpoint:"
 """torchtitan 0.3 selects the kind of activation checkpointing by a word such as ``activation-checkpoint:none``."""
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from lighthouse.common.command_line import PROGRAM, Parser, UsageError, whole
 from torchft_plus.core.config import secret_arguments
 from torchft_plus.core.config.overrides import as_toml, parse_overrides
-from torchft_plus.core.config.run_file import NO_FILE, Launch
+from torchft_plus.core.config.run_file import NO_FILE, TABLES, Launch, read_document
+from torchft_plus.core.config.top_level import check_top_level
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.core.launch.updates.program import entry_point
 
@@ -127,6 +128,7 @@ class _Words:
 
     own: list[str] = field(default_factory=list[str])
     overrides: list[str] = field(default_factory=list[str])
+    file: Path = NO_FILE
     command: list[str] | None = None
     notes: list[str] = field(default_factory=list[str])
 
@@ -135,6 +137,7 @@ def read_run_arguments(parser: Parser, words: Sequence[str]) -> argparse.Namespa
     """Parse ``words``. In the result, ``file`` and ``overrides`` describe the whole run. Raises UsageError."""
     takes_flags = "--replicas" in parser.flags
     found = _sort(parser, list(words), takes_flags)
+    _check_top_level(found, parser)
     options = parser.read(found.own)
     options.overrides = [*take_secret_arguments(), *secret_arguments.with_values(found.overrides, os.environ)]
     if takes_flags:
@@ -186,7 +189,8 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
         word = rest.pop(0)
         flag, equals, value = word.partition("=")
         flag = flag.replace("_", "-")
-        if re.match(r"--[\w-]+\.", word):
+        is_own = flag in parser.flags or (takes_flags and flag in (*_REFUSED, *_IGNORED))
+        if re.match(r"--[\w-]+\.", word) or (re.fullmatch(r"--[A-Za-z][\w-]*", flag) and not is_own):
             has_value = not equals and bool(rest) and _is_value(rest, found.own)
             has_value = has_value and not (flag in _SWITCHES and _begins_command(rest[0], []))
             found.overrides += [word, rest.pop(0)] if has_value else [word]
@@ -217,8 +221,24 @@ def _sort(parser: Parser, rest: list[str], takes_flags: bool) -> _Words:
             raise UsageError(f"{word!r} is not understood: give one run file, or put -- before the command")
         else:
             has_file = True
+            found.file = Path(word)
             found.own.append(word)
     return found
+
+
+def _check_top_level(found: _Words, parser: Parser) -> None:
+    """Refuse a misspelt flag before its value, or a missing option, is reported in its place. Raises ConfigError."""
+    overrides = parse_overrides(found.overrides)
+    keys = [key for section, key, _ in overrides if not section]
+    if not keys or "--replicas" not in parser.flags:  # An agent checks them when it reads the run.
+        return
+    document = read_document(found.file)
+    if "run" in keys:
+        document["run"] = ""
+    elif found.command is not None or found.file == NO_FILE:
+        document = {"launch": {"command": found.command}}
+    for key in keys:
+        check_top_level(key, document, TABLES, parser)
 
 
 def _is_value(rest: list[str], own: list[str]) -> bool:

@@ -41,7 +41,8 @@ Start a Lighthouse and the replica groups that the run file or the flags describ
 hosts of launch.backend. Restart groups that die, inject the file's [[chaos]] faults, and print a verdict."""
 _RUN_EPILOG = """\
 The file's own tables are [fault_tolerance], [launch], [lighthouse], [security] and [[chaos]]; all others go to the
-trainer (docs/configuration.md). Any key can be overridden: --launch.replicas 2, --training.steps 100.
+trainer (docs/configuration.md). Any key can be overridden: --launch.replicas 2, --training.steps 100,
+--dump_folder trial. The command line overrides a key's TORCHFT_PLUS_* variable, which overrides the file.
 
 Rank logs, event logs, the Lighthouse's store and summary.json go to the run folder (launch.folder; by
 default a new one under outputs/). Ctrl-C stops the run gracefully; a second Ctrl-C kills it.
@@ -110,7 +111,7 @@ def _check_parser() -> Parser:
 
 
 def _check(options: argparse.Namespace) -> int:
-    checked = RunFile.load(options.file, options.overrides)
+    checked = RunFile.load(options.file, options.overrides, os.environ)
     if checked.has_launch:
         checked = for_launcher(checked, os.environ)
     configs: list[TitanConfig] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -169,7 +170,7 @@ def _policies(text: str) -> list[str]:
 def _scenario(options: argparse.Namespace) -> Scenario:
     values: dict[str, Any] = dict(PRESETS[options.preset].values) if options.preset is not None else {}
     if options.file is not None:
-        values |= _values_of(RunFile.load(options.file))
+        values |= _values_of(RunFile.load(options.file, environment=os.environ))
     if "micro_batches" in options or getattr(options, "spares", 0):
         values["batch"] = "constant"
     known = Scenario.__dataclass_fields__

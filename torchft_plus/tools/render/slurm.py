@@ -54,6 +54,8 @@ def saves(run: RunFile) -> bool:
     for section, key, text in parse_overrides(run.trainer_arguments):
         if section == "checkpoint" and key in ("enable", "no_enable"):
             enabled = key == "enable" and (text or "true").lower() == "true"
+        elif (section, key) == ("", "checkpointer"):
+            enabled = (text or "true").lower() == "true"
     return enabled
 
 

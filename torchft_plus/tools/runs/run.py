@@ -157,8 +157,8 @@ def launch(
 
 
 def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
-    """Like ``RunFile.load``, but require a [launch] table. Raises ConfigError."""
-    run_file = RunFile.load(path, arguments)
+    """Read a run with this process's variables, and require a [launch] table. Raises ConfigError."""
+    run_file = RunFile.load(path, arguments, os.environ)
     if not run_file.has_launch:
         raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
     return run_file

@@ -216,7 +216,7 @@ def test_a_misspelt_event_is_refused(check, kind):
         (file(launch="zygote = false\npreload = ['json']"), "", "launch.preload"),
         (file(), "--launch.host_start_s 5", "launch.host_start_s"),
         (file(), "--launch.env.RANK 5", "launch.env.RANK"),
-        (file(), "--launch.env.TORCHFT_PLUS_TIMEOUT_MS 5000", "fault_tolerance.timeout_ms"),
+        (file(), "--launch.env.TORCHFT_PLUS_TIMEOUT_MS 5000", "sets fault_tolerance.timeout_ms"),
         (file(command='["python", "w.py", "--out=$UNSET/x"]'), "", "launch.command UNSET"),
         (file(command='["env", "A=1", "python", "nope.py"]'), "", "launch.command nope.py"),
     ],

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import socket
-from dataclasses import fields
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from torchft_plus.core.config.options import Options, variable_of
 from torchft_plus.core.manager import settings as settings_module
 from torchft_plus.core.manager.job.peers.writer_role import WriterRole
 from torchft_plus.core.manager.settings import Settings, SettingsError
@@ -106,39 +103,3 @@ def test_a_host_name_that_does_not_resolve_yet_is_awaited(monkeypatch: pytest.Mo
     monkeypatch.setattr(settings_module, "NAME_RESOLVES_MS", 1000)
     with pytest.raises(ConnectionError, match="did not resolve within 1000 ms"):
         Settings.resolve(min_replica_size=1, environment=environment)
-
-
-CHOSEN = Options(
-    job_id="17",
-    timeout_ms=7_000,
-    outage_limit_ms=8_000,
-    digest_every=0,
-    on_divergence="warn",
-    accept_differences=("diverged", "same_data"),
-    on_program_change="refuse",
-    catch_up_max_mb=1.5,
-    state_interfaces=("ib0", "ib1"),
-    state_transport="nixl",
-    busy_timeout_ms=9_000,
-    early_eviction="never",
-    max_nonfinite_steps=3,
-    on_spike="skip",
-    spike_factor=4.5,
-    build_timeout_ms=6_000,
-    build_ahead=True,
-    bucket_cap_mb=0.5,
-    gradient_codec="bf16",
-    exact_sums=True,
-    reduce_after_backward="always",
-    autosave="s3://bucket/job 7",
-    autosave_every_s=90.5,
-)
-
-
-@pytest.mark.parametrize("key", [field.name for field in fields(Options)])
-def test_a_setting_arrives_by_variable_and_by_argument_and_is_documented(key: str) -> None:
-    value = getattr(CHOSEN, key)
-    assert value != getattr(resolve(LOCAL), key), "give it another value than its default in CHOSEN"
-    assert value == getattr(resolve(LOCAL | CHOSEN.variables()), key)
-    assert value == getattr(resolve(LOCAL | Options().variables(), **CHOSEN.options()), key)
-    assert f"`{variable_of(key)}`" in (Path(__file__).parents[4] / "docs/configuration.md").read_text()

@@ -349,7 +349,7 @@ def test_only_the_same_command_with_the_same_script_finds_the_default_autosave(f
 @pytest.mark.parametrize("is_by_user", [False, True])
 def test_incomplete_states_go_only_into_a_folder_that_the_user_has_named(folder, monkeypatch, is_by_user):
     run, environment = LeftBehind(RunFile.from_document(Path(), {}), {}).continuing(str(folder.parent))
-    for name, text in (run.fault_tolerance.variables() | ({} if is_by_user else environment)).items():
+    for name, text in (run.settings_variables | ({} if is_by_user else environment)).items():
         if "AUTOSAVE" in name:
             monkeypatch.setenv(name, text)
     with lone_job() as job:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
@@ -11,6 +10,7 @@ from lighthouse.common.command_line import PROGRAM
 from lighthouse.history.programs import Programs, changed_parts, some
 from lighthouse.history.stock_comparison import StockComparison
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.overrides import flag_of, parse_overrides
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.launch.compared.results import Finding, Result
 
@@ -85,7 +85,7 @@ def _judge(launcher_parts: Mapping[str, str], last: Result | None, programs: Pro
 
 def _command(run: RunFile, stock_command: Sequence[str], is_rehearsed: bool) -> str:
     launch = run.launch
-    overrides = _overrides(run.trainer_arguments)
+    overrides = {flag_of(section, key): text for section, key, text in parse_overrides(run.trainer_arguments)}
     overrides |= dict.fromkeys(word.partition("=")[0] for word in run.secret_arguments)
     words = [PROGRAM, "verify"]
     if is_rehearsed:
@@ -109,16 +109,3 @@ def _command(run: RunFile, stock_command: Sequence[str], is_rehearsed: bool) -> 
         program = ["--", *launch.command]
     settings = (key if value is None else f"{key}={value}" for key, value in overrides.items())
     return shlex.join([*words, *settings, *program])
-
-
-def _overrides(arguments: Sequence[str]) -> dict[str, str | None]:
-    """Return the last value of each key. Unlike ``parse_overrides``, accept a value that begins with dashes."""
-    found: dict[str, str | None] = {}
-    key = ""
-    for word in arguments:
-        if re.fullmatch(r"--\w+\.[\w.]+", word):
-            key = word
-            found[key] = None
-        else:
-            found[key] = word
-    return found

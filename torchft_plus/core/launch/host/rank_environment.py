@@ -131,9 +131,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         # A version has its own copy of the run file, which an update replaces.
         **launch_file.variables(run.path, None if run.launch.copy_code else run.text),
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
-        **run.fault_tolerance.variables(),
-        **run.fault_tolerance.batching.variables(),
-        **({backends.VARIABLE: chosen} if chosen != backends.AUTO else {}),
+        **run.settings_variables,
     }
 
 

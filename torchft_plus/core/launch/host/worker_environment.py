@@ -38,7 +38,7 @@ def worker_process(
         environment |= dict.fromkeys(VISIBLE[:2], "-1")
     return with_own_python(pool.command), {
         **environment,
-        **run.fault_tolerance.variables(),
+        **run.settings_variables,
         **run.security.resolve(base).read_only().environment(),
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_LIGHTHOUSE": lighthouse_address,
