@@ -32,7 +32,8 @@ TOKEN_FILE = "token"
 """The names of the files that a launcher writes into the run folder."""
 SECURITY = """\
 Token and TLS settings come from the environment, as for trainers and launchers: TORCHFT_PLUS_TOKEN or
-TORCHFT_PLUS_TOKEN_FILE; TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run folder's token is used automatically."""
+TORCHFT_PLUS_TOKEN_FILE; TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run folder's token is used automatically.
+Without any, it is the one that your processes share in $XDG_STATE_HOME (~/.local/state)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +175,7 @@ def _dashboard(options: argparse.Namespace) -> int:
             "this Lighthouse serves no dashboard: check its log, or start it with another --http-bind"
         )
     place = join_address(parse_address(candidates(address)[0])[0], port)
-    print(f"http{'s' * bool(security.tls)}://{place}/" + (f"#token={token}" if token else ""))
+    print(f"http{'s' * bool(security.tls)}://{place}/#token={token}")
     return GOOD
 
 

@@ -27,6 +27,7 @@ from lighthouse.common.messages import (
     QuorumRequest,
     Retired,
 )
+from lighthouse.common.security import Security
 from lighthouse.common.timeouts import Timeouts
 from lighthouse.common.versions import PROTOCOL
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -129,7 +130,7 @@ def test_a_member_sends_its_first_heartbeat_only_after_the_first_answer(
     monkeypatch.setattr("lighthouse.client.MIN_SILENCE_MS", 60_000)  # The member must not reconnect.
     lighthouse = SilentLighthouse()
     try:
-        members.append(FakeMember(lighthouse.address, "a"))
+        members.append(FakeMember(lighthouse.address, "a", security=Security()))
         assert isinstance(lighthouse.heard.get(timeout=20), wire.Open)
         assert isinstance(lighthouse.heard.get(timeout=20), QuorumRequest)
         beats_s = 2 * Timeouts().heartbeat_interval_ms / 1000

@@ -16,6 +16,7 @@ import pytest
 from support.launching import eventually, launch
 
 from lighthouse.common.messages import Process
+from lighthouse.common.security import Security
 from lighthouse.core.barrier_service import BARRIER, BarrierAction
 from lighthouse.history.event import Event
 from lighthouse.pb import lighthouse_pb2 as pb
@@ -102,7 +103,7 @@ def listener(port: int, got: list[pb.ReportExitRequest]) -> Iterator[None]:
 def test_reports_outlive_a_lighthouse_that_is_down() -> None:
     port = PortPicker().pick()
     got: list[pb.ReportExitRequest] = []
-    reporter = LighthouseReporter(lambda: f"127.0.0.1:{port}", "job")
+    reporter = LighthouseReporter(lambda: f"127.0.0.1:{port}", "job", Security())
     try:
         for name in ("replica_1", "refused", "replica_2"):
             reporter.report(Process(name, "abc"))

@@ -21,6 +21,7 @@ from lighthouse.calls import LighthouseRefused, fetch_status
 from lighthouse.common.addresses import parse_address
 from lighthouse.common.messages import Head
 from lighthouse.common.security import Security
+from lighthouse.rpc import SERVICE
 from lighthouse.server.status import describe
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import (
@@ -422,7 +423,8 @@ def test_a_reader_without_the_token_is_refused(run, token):
 
 
 def test_a_lighthouse_without_the_call_is_named_as_too_old():
-    server = grpc.server(ThreadPoolExecutor(1))
+    handlers = {"Challenge": grpc.unary_unary_rpc_method_handler(lambda *_: b"")}
+    server = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler(SERVICE, handlers)])
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     server.start()
     with (
