@@ -37,7 +37,7 @@ WATCHED_READS = 16
 def without_state(optimizer: Optimizer) -> list[torch.Tensor]:
     """Return the trainable parameters for which ``optimizer`` holds no state."""
     states = cast("dict[Any, Any]", getattr(optimizer, "state", {}))
-    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     return [parameter for parameter in parameters if parameter.requires_grad and not states.get(parameter)]
 
 
