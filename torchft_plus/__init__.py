@@ -14,9 +14,11 @@ import lazy_loader as _lazy_loader
 from lighthouse import __version__ as __version__
 from lighthouse.common.messages import Head as Head
 from lighthouse.migrations.pickles import add_stand_ins as _add_stand_ins
+from torchft_plus.core.process import loopback_store as _loopback_store
 from torchft_plus.migrations import pickles as _pickles
 
 _add_stand_ins(_pickles.STORED_PATHS)
+_loopback_store.install()
 
 __getattr__, _, _lazy_names = _lazy_loader.attach_stub(__name__, __file__)
 _TORCHFT_MODULES = {

@@ -11,9 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 import yaml
+from support import own_processes
 from support.launching import DEADLINE_S, ROOT, eventually
 
 from torchft_plus.cli import main
@@ -199,7 +199,7 @@ def test_a_run_that_fails_shows_them_only_to_its_ranks(capsys, backend):
         options = ["--launch.copy_code", "--launch.env.PYTHONPATH="]
     options += ["--launch.folder=run", "--launch.zygote=false", "--max-restarts=1"]
     with open("console", "w") as console:
-        launcher = psutil.Popen(
+        launcher = subprocess.Popen(
             [sys.executable, "-m", "torchft_plus", "run", "run.toml", *FLAGS, *options],
             env=os.environ | {"PYTHONPATH": str(ROOT)},
             stdout=console,
@@ -207,7 +207,7 @@ def test_a_run_that_fails_shows_them_only_to_its_ranks(capsys, backend):
         )
     try:
         eventually(lambda: os.path.exists("seen") or launcher.poll() is not None)
-        commands = [" ".join(one.cmdline()) for one in (launcher, *launcher.children(recursive=True))]
+        commands = own_processes.command_lines(launcher.pid)
         assert all(map(is_private, files_with_a_secret(folder)))
     finally:
         Path("release").touch()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import json
 import logging
 import threading
@@ -11,9 +12,9 @@ from abc import ABC, abstractmethod
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from torch.distributed import TCPStore
-
 from lighthouse.common.deadlines import START_S
+from lighthouse.common.security import TOKEN_VARIABLE, Security
+from torchft_plus.core.manager.control.communicator_builder import serve_store
 from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
 
 logger = logging.getLogger(__name__)
@@ -24,8 +25,18 @@ _SESSION_PATH = "/new_session"
 _ANSWER_LIMIT_BYTES = 65_536
 
 
+def _credential() -> str:
+    """Return a header that a rank and a worker can both compute. It is sent in the clear, so it is good for nothing else."""
+    return (
+        "Bearer "
+        + hmac.digest(Security.resolve().read_only().token.encode(), b"parameter server", "sha256").hex()
+    )
+
+
 class ParameterServer(ABC):
-    """Serve sessions, each a process group with the server as rank 0 and the client as rank 1. For trusted networks only.
+    """Serve sessions, each a process group with the server as rank 0 and the client as rank 1.
+
+    Only a client with the server's token gets a session (docs/security.md).
 
     Args:
         port: port of the HTTP server at which clients request a session. 0 picks a free port.
@@ -35,7 +46,8 @@ class ParameterServer(ABC):
 
     def __init__(self, port: int, store_port: int = 0, *, host: str = "127.0.0.1") -> None:
         self._host = host
-        self._store = TCPStore(host, store_port, is_master=True, wait_for_workers=False)
+        self._credential = _credential()
+        self._store, _ = serve_store(host, round(1000 * _PARAMETER_SERVER_S), store_port)
         server = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -74,16 +86,22 @@ class ParameterServer(ABC):
         """Connect to the server at ``address`` as a client, and return the session's process group.
 
         Raises:
-            OSError: the server cannot be reached.
+            OSError: the server cannot be reached, or has another token.
             CommunicatorError: the server did not join the rendezvous.
         """
-        with urllib.request.urlopen(address, timeout=_PARAMETER_SERVER_S) as answer:
+        request = urllib.request.Request(address, headers={"Authorization": _credential()})
+        with urllib.request.urlopen(request, timeout=_PARAMETER_SERVER_S) as answer:
             session = json.loads(answer.read(_ANSWER_LIMIT_BYTES))
         pg = cls.new_process_group()
         pg.configure(session["store_addr"], f"client of {session['session_id']}", rank=1, world_size=2)
         return pg
 
     def _answer(self, request: BaseHTTPRequestHandler) -> None:
+        if not hmac.compare_digest(
+            request.headers.get("Authorization", "").encode(), self._credential.encode()
+        ):
+            request.send_error(401, f"give the client and the server the same {TOKEN_VARIABLE}")
+            return
         if request.path != _SESSION_PATH:
             request.send_error(404, f"unknown path: request {_SESSION_PATH}")
             return

@@ -163,6 +163,15 @@ LASTING_PATCHES = (
         marks="__builtins__",
     ),
     Entry(
+        "In a local run, `init_process_group` finds the group's store already listening on loopback.",
+        if_wrong="The store listens on all interfaces, as the stock job's does.",
+        files="core/process/loopback_store.py",
+        names=(
+            Names("sys", has="meta_path"),
+            Names("torch.distributed.rendezvous", has="_create_c10d_store"),
+        ),
+    ),
+    Entry(
         "With `copy_code`, `open` and the source loader read the version's copies of the project's files, and an"
         " audit hook notes outputs.",
         if_wrong="A read that bypasses them, as native code does, sees the project's current file.",
@@ -913,7 +922,8 @@ SCOPED_PATCHES = (
         "While modules are imported for warm starts, their use of environment variables is noted, and torch"
         " counts GPUs in a child process.",
         if_wrong="Ranks start cold, or a module keeps a value that it has read before the fork.",
-        files="core/launch/host/gpu_counts.py core/launch/host/preloading.py core/process/imported.py",
+        files="core/launch/host/gpu_counts.py core/launch/host/preloading.py core/process/imported.py"
+        " core/process/after_import.py",
         names=(
             Names("os", has="putenv unsetenv"),
             Names("os:_Environ", has="__getitem__"),

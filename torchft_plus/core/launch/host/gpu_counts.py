@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
-from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
-from typing import Any
 
 from torchft_plus.core.device.environment import VISIBLE, driver_is_initialised
+from torchft_plus.core.process.after_import import AfterImport
 from torchft_plus.core.process.patching import replaced
 
 _COUNTERS = {
@@ -42,35 +40,10 @@ def counting_in_children() -> Generator[None]:
         if "torch.cuda" in sys.modules:
             patch()
         else:
-            finder = _AfterImport("torch.cuda", patch)
+            finder = AfterImport("torch.cuda", patch)
             sys.meta_path.insert(0, finder)
             patches.callback(sys.meta_path.remove, finder)
         yield
-
-
-class _AfterImport:
-    """A finder that calls ``then`` as soon as the module ``name`` has been executed."""
-
-    def __init__(self, name: str, then: Callable[[], None]) -> None:
-        self._name = name
-        self._then = then
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name == self._name else None
-        if spec is None:
-            return None
-        loader: Any = spec.loader
-        execute = loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            del loader.exec_module
-            execute(module)
-            self._then()
-
-        loader.exec_module = exec_module
-        return spec
 
 
 def _in_child(counter: Callable[[], int]) -> Callable[[], int]:

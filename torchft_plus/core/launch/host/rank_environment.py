@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lighthouse.common.addresses import BIND_VARIABLE
 from torchft_plus.core.communicators import backends
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.chaos import SIGNALS
@@ -21,7 +22,14 @@ from torchft_plus.core.device.environment import (
     slice_devices,
 )
 from torchft_plus.core.device.sharing import as_own_host
-from torchft_plus.core.process import fault_orders, launch_file, recorder_notes, succession, version
+from torchft_plus.core.process import (
+    fault_orders,
+    launch_file,
+    loopback_store,
+    recorder_notes,
+    succession,
+    version,
+)
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.own_saves import FIRST_START_VARIABLE
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
@@ -107,6 +115,11 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         defaults |= TORCH_DEFAULTS | WITHOUT_RAS | RCCL_DEFAULTS
         if run.launch.is_local and run.launch.most_replicas > 1:
             defaults |= ON_ONE_MACHINE
+    if run.launch.is_local:
+        defaults[loopback_store.VARIABLE] = "1"
+    if _stays_on_loopback(run, {**base, **run.launch.env}):
+        # These libraries would listen at the address of the host's name, or on its first network.
+        defaults |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
     if run.launch.rehearse or any(entry.action not in SIGNALS for entry in run.chaos):
         defaults[fault_orders.VARIABLE] = "1"
     sizes = {
@@ -133,6 +146,13 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.settings_variables,
     }
+
+
+def _stays_on_loopback(run: RunFile, environment: Mapping[str, str]) -> bool:
+    """Return whether all groups are on this machine. Those of other machines may join a Lighthouse that they can reach."""
+    lighthouse = run.fault_tolerance.lighthouse or run.lighthouse.bind
+    is_private = not lighthouse or lighthouse.startswith(("127.", "localhost:"))
+    return run.launch.is_local and is_private and not environment.get(BIND_VARIABLE)
 
 
 def patching_path(environment: Mapping[str, str]) -> dict[str, str]:

@@ -31,13 +31,13 @@ from torchft_plus.pb import peer_pb2 as pb
 logger = logging.getLogger(__name__)
 
 
-def serve_store(host: str, timeout_ms: int) -> tuple[TCPStore, str]:
-    """Start the leader's store for communicator rendezvous. Return it and its address, "host:port/secret".
+def serve_store(host: str, timeout_ms: int, port: int = 0) -> tuple[TCPStore, str]:
+    """Start a store, such as the leader's for communicator rendezvous. Return it and its address, "host:port/secret".
 
     torch would listen on all interfaces, so it is given a bound socket. Key prefixes are derived from the secret.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+    listener = socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
     port = listener.getsockname()[1]
     timeout = timedelta(milliseconds=timeout_ms)
     store = TCPStore(

@@ -14,12 +14,14 @@ from rich.console import Console
 from torch.distributed import TCPStore
 
 from lighthouse.common import strict_paths
+from lighthouse.common.deadlines import START_S
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch.compared.results import Results
 from torchft_plus.core.launch.host.rank_environment import rank_command
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
+from torchft_plus.core.manager.control.communicator_builder import serve_store
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
@@ -105,7 +107,11 @@ class _StockJob:
 
     def start(self, environment: Mapping[str, str], limit_s: float) -> None:
         """Run the same ranks as one job without fault tolerance."""
-        self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        # The ranks look for the store at the address of the stock job's Lighthouse.
+        if self._run.launch.is_local and not self._run.lighthouse.bind:
+            self._store, _ = serve_store("127.0.0.1", round(1000 * START_S))
+        else:
+            self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self._recorder_settings = replace(self._recorder_settings, port=self._store.port)
         log = self._folder / "console.log"
         try:

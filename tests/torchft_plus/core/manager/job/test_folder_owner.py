@@ -162,6 +162,18 @@ def test_only_the_holders_own_answer_keeps_a_silent_claim(folder, monkeypatch, a
     stranger.close()
 
 
+def test_a_claims_port_answers_only_a_reader_of_the_claim():
+    own = holder("first", ip="127.0.0.1")
+    port = claim_port.ClaimPort(own)
+    address = ("127.0.0.1", port.number)
+    with socket.create_connection(address), socket.create_connection(address) as stranger:
+        stranger.sendall(bytes(32))
+        assert stranger.recv(32) == b""
+        # The client that says nothing does not hold the port up.
+        assert claim_port.answers(holder("first", ip="127.0.0.1", port=port.number))
+    port.close()
+
+
 def test_a_claim_that_was_released_but_is_still_cached_is_not_answered_for(folder):
     first, _ = folder.launch(holder("first", ip="127.0.0.1"))
     cached = Cached(folder.storage)
