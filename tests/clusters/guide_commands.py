@@ -9,6 +9,7 @@ Pages are named by their path in the repository.
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import textwrap
 from dataclasses import dataclass
@@ -69,6 +70,26 @@ def split(text: str) -> list[str]:
             found.append(pending.removesuffix("\n"))
             pending = ""
     assert not pending, f"bash cannot parse {pending!r}"
+    return found
+
+
+def own_commands(page: str) -> list[list[str]]:
+    """Return the words of each call of this package on a page, or in the comments of a run file.
+
+    Each begins with "torchft-plus" or with the name of a module. What stands before that, and pipes, are left out.
+    """
+    if page.endswith(".toml"):
+        texts = ["\n".join(re.findall(r"^#   +(.*?)(?:   +\(.*)?$", (ROOT / page).read_text(), re.MULTILINE))]
+    else:
+        texts = [one.text for one in shell_blocks(page) if one.language != "console"]
+        sessions = (one.text.replace("\\\n", "") for one in shell_blocks(page) if one.language == "console")
+        texts += [line for text in sessions for line in re.findall(r"^\$ (.*)", text, re.MULTILINE)]
+    found = []
+    for line in "\n".join(texts).replace("\\\n", "").splitlines():
+        if call := re.search(
+            r"(?:^|[ (])(?:(torchft-plus|-m torchft_plus) |-m (torchft_plus\.\S+))(.*)", line
+        ):
+            found.append([call[2] or "torchft-plus", *shlex.split(re.split(r' [|>&#]|\)|"$', call[3])[0])])
     return found
 
 

@@ -1,14 +1,25 @@
-"""Each shell block of the cluster guides is run by a test, or cannot be run here."""
+"""The manual's commands work with its run files. Each shell block of the cluster guides is run by a test, or cannot be."""
 
 from __future__ import annotations
 
 import ast
+import sys
 from pathlib import Path
 
 import guide_commands
 import pytest
+from guide_commands import ROOT
 from guide_shell import CLUSTERS, HOSTS, SLURM
 from kube.terminal import GUIDE as KUBERNETES
+
+from lighthouse.common.command_line import UsageError
+from torchft_plus.cli import _commands, main
+from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.front_ends import TORCHTITAN
+from torchft_plus.titan import versions
+from torchft_plus.titan.adapters import complete, load_adapter
+from torchft_plus.titan.config import read
+from torchft_plus.tools.commands.run_arguments import read_run_arguments
 
 README = "README.md"
 _GUIDE = "test_slurm.py::test_the_guides_commands_rehearse_stop_and_resume_torchtitan"
@@ -109,3 +120,107 @@ def test_the_named_test_reads_its_commands(page: str, heading: str) -> None:
 def test_a_loop_and_a_continued_line_are_one_command_each() -> None:
     printed = ["a=1    # one", "for b in 1 2; do\n    c \\\n        $b &\ndone", "d \\\n    e"]
     assert guide_commands.split("# A remark.\n" + "\n\n".join(printed)) == printed
+
+
+RUN_FILES = sorted(str(file.relative_to(ROOT)) for file in ROOT.glob("configs/**/*.toml"))
+PAGES = [
+    README,
+    "configs/README.md",
+    *sorted(str(file.relative_to(ROOT)) for file in ROOT.glob("docs/**/*.md")),
+]
+TITAN = "docs/torchtitan.md"
+WITH_OWN_FILE = (README, TITAN, CLUSTERS)
+"""These pages print a whole ``my_run.toml``. All others use that of the last."""
+WITHOUT_HOSTS = ("check", "slurm", "kubernetes", "skypilot")
+
+
+def is_titans(file: str) -> bool:
+    return RunFile.load(Path(file)).launch.front_end is TORCHTITAN
+
+
+def enter_project(page: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a folder with the files that a reader of ``page`` has."""
+    source = page if page in WITH_OWN_FILE else CLUSTERS
+    text = next(one.text for one in guide_commands.all_blocks(source) if one.text.startswith("run = "))
+    (folder / "my_run.toml").write_text(text)
+    (folder / "my_recipes.py").write_text(guide_commands.blocks(TITAN, "Run a recipe", "python")[0])
+    for name in ("configs", "docs"):
+        if not (folder / name).exists():
+            (folder / name).symlink_to(ROOT / name)
+    monkeypatch.chdir(folder)
+
+
+def titan_settings(arguments: list[str]) -> object:
+    version = versions.check_installed()
+    config = complete(read(arguments, {"TORCHFT_LIGHTHOUSE": "127.0.0.1:1"}), version)
+    return load_adapter(version).settings(config)
+
+
+def try_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    """Run a command that needs no hosts. Take any other as far as its settings, and those of TorchTitan."""
+    from torchft_plus.titan import export
+
+    program, *rest = (word.lower() if word in ("IMAGE", "CLAIM") else word for word in words)
+    if program == "torchft_plus.titan":
+        titan_settings(rest)
+    elif program == "torchft_plus.titan.export":
+        export.stock_settings(rest[2:])
+    elif program != "torchft-plus" or rest == ["--version"] or "FILE" in rest:
+        return
+    elif rest[0] in WITHOUT_HOSTS:
+        if rest[0] == "kubernetes" and "my_run.toml" in rest:
+            rest.append("--dump_folder=/data/my-run")  # The guide asks for this change.
+        capsys.readouterr()
+        if main(rest) != 0:
+            raise UsageError(capsys.readouterr().err)
+    elif (parser := _commands()[rest[0]].parser()).get_default("overrides") is None:
+        parser.read([word.replace("RUN_FOLDER", "outputs/run") for word in rest[1:]])
+    else:
+        options = read_run_arguments(parser, rest[1:])
+        if RunFile.load(options.file, options.overrides).launch.front_end is TORCHTITAN:
+            titan_settings(["--job.config_file", str(options.file), *options.overrides])
+
+
+if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
+
+    @pytest.fixture
+    def project(tmp_path, monkeypatch):
+        from torchft_plus.titan import assets
+
+        assets.make(tmp_path / "outputs/assets", count=50)
+        monkeypatch.syspath_prepend(tmp_path)
+        yield tmp_path
+        sys.modules.pop("my_recipes", None)
+
+    @pytest.mark.titan
+    @pytest.mark.slow
+    def test_each_printed_command_accepts_the_manuals_run_file(project, monkeypatch, capsys):
+        refused = []
+        tried = set()
+        for page in (*PAGES, *RUN_FILES):
+            enter_project(page, project, monkeypatch)
+            for words in guide_commands.own_commands(page):
+                if (call := (Path("my_run.toml").read_text(), *words)) in tried:
+                    continue
+                tried.add(call)
+                try:
+                    try_command(words, capsys)
+                except (ConfigError, UsageError) as error:
+                    refused.append(f"{page}: {' '.join(words)}: {error}")
+        (mistake,) = (line for line in refused if "--launch.replica 4" in line)  # The page shows this error.
+        assert refused == [mistake], "\n".join(refused)
+        names = {word for call in tried for word in call[1:3]}
+        assert names >= {*WITHOUT_HOSTS, "run", "stop", "torchft_plus.titan", "torchft_plus.titan.export"}
+
+    @pytest.mark.titan
+    @pytest.mark.slow
+    def test_the_export_accepts_each_run_file_of_torchtitan(project, monkeypatch):
+        from torchft_plus.titan import export
+
+        enter_project(README, project, monkeypatch)
+        files = [(README, file) for file in RUN_FILES if is_titans(file)]
+        assert files
+        for page, file in (*files, *((page, "my_run.toml") for page in WITH_OWN_FILE)):
+            enter_project(page, project, monkeypatch)
+            settings = export.stock_settings(["--job.config_file", file])
+            assert settings.training.steps == titan_settings(["--job.config_file", file]).training.steps

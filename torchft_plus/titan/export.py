@@ -71,10 +71,8 @@ def _export(checkpoint: Path, out: Path, arguments: Sequence[str]) -> int:
         raise ConfigError(
             f"{out} exists or is inside the checkpoint: name a new folder, such as stock/checkpoint/{checkpoint.name}."
         )
-    version = versions.check_installed()
-    config = complete(read([*arguments, "--fault_tolerance.enable=false"]), version)
-    adapter = load_adapter(version)
-    loaders = adapter.stock_loaders(adapter.settings(config))
+    settings = stock_settings(arguments)
+    loaders = load_adapter(versions.check_installed()).stock_loaders(settings)
     dataloader: dict[str, Any] = {}
     for state in _states(str(checkpoint), saved, loaders):
         dataloader = _merged(dataloader, state)
@@ -82,6 +80,13 @@ def _export(checkpoint: Path, out: Path, arguments: Sequence[str]) -> int:
     tokens = entry_in(str(checkpoint), _TOKENS, 0) // _readers_in(str(checkpoint), 0)[0][0]
     _copy(checkpoint, out, {"dataloader": dataloader, "train_state": {"ntokens_seen": tokens}})
     return saved.virtual_ranks
+
+
+def stock_settings(arguments: Sequence[str]) -> Any:
+    """Return torchtitan's config for the run's file and flags, without fault tolerance. Raises ConfigError."""
+    version = versions.check_installed()
+    config = complete(read([*arguments, "--fault_tolerance.enable=false"]), version)
+    return load_adapter(version).settings(config)
 
 
 def _readers_in(path: str, rank: int) -> tuple[Any, dict[str, Any]]:

@@ -88,6 +88,8 @@ def test_the_stock_job_continues_a_stream_from_an_export_and_we_from_its_states(
     shares = ("--fault_tolerance.virtual_groups=2", "--fault_tolerance.reader_state_every=2")
     ours(runs, "whole", 12, *shares, *saving(runs, "whole", 10))
     assert runs.log("whole").count("opening a dataset") == 1
+    with (runs.folder / "whole.toml").open("a") as file:
+        file.write("\n[launch]\nreplicas = 1\n")  # Every file of the manual has this table.
 
     def export():
         folders = (str(runs.folder / f"{name}/step-10") for name in ("whole", "stock"))
