@@ -302,8 +302,6 @@ class Announce:
     """A message that every member logs, such as a total loss or what a round is waiting for."""
 
     text: str
-    reservation: str = ""
-    """The text of a reservation with the code ``other_run``, or empty. The Lighthouse raises no other."""
 
 
 @dataclass(frozen=True, slots=True)

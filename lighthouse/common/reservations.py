@@ -197,7 +197,7 @@ _SUSPECTED = {
 }
 """Stored events rely on this set, so no code leaves it. A use that has seen the difference sets ``is_known``."""
 
-RETIRED = {Code.AUTOSAVE_UNPROVEN, Code.HOOK_REPEATED, Code.SPIKES_APPLIED}
+RETIRED = {Code.AUTOSAVE_UNPROVEN, Code.HOOK_REPEATED, Code.OTHER_RUN, Code.SPIKES_APPLIED}
 """Only stored runs have these codes."""
 
 

@@ -51,7 +51,7 @@ from lighthouse.pb import lighthouse_pb2 as pb
 MAX_NAME_CHARS = 256
 MAX_TEXT_CHARS = 4096
 MAX_MEMBERS = 4096
-MAX_TRAITS = 32
+MAX_TRAITS = 1024
 MAX_HOSTS = 1024
 MAX_NUMBER = 2**63 - 1
 MAX_GROUP_WORLD_SIZE = 1_000_000
@@ -255,8 +255,7 @@ def encode_down(message: SessionDown) -> bytes:
             )
             down = pb.SessionDown(retired=retired)
         case Announce():
-            announce = pb.Announce(text=shorten(message.text), reservation=shorten(message.reservation))
-            down = pb.SessionDown(announce=announce)
+            down = pb.SessionDown(announce=pb.Announce(text=shorten(message.text)))
         case Probe():
             down = pb.SessionDown(probe=pb.Probe(members=map(_member_out, message.members)))
         case Prepare():
@@ -308,10 +307,7 @@ def decode_down(data: bytes) -> SessionDown:
                 down.retired.finished,
             )
         case "announce":
-            return Announce(
-                _text(down.announce.text, "announce.text"),
-                _text(down.announce.reservation, "announce.reservation"),
-            )
+            return Announce(_text(down.announce.text, "announce.text"))
         case "probe":
             return Probe(_members_in(down.probe.members, "probe.members"))
         case "prepare":

@@ -45,7 +45,6 @@ class Admission:
                 "give every group its own replica_id and every run its own job_id, or end the other process first"
             )
             self._roster.turn_away(pending, Retired(reason))
-            self._runs.name_contested(peer, pending.hello.identity)
 
     def on_waiting_ended(self, process: Process) -> None:
         """Forget a standby or pending incarnation whose current stream has ended."""

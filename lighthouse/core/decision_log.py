@@ -33,12 +33,9 @@ class DecisionLog:
         self._lines.append(f"{self._roster.timer.now_ms} ms: {text}")
         self._roster.effects.append(Emit(text, kind, dict(fields or {})))
 
-    def announce(self, text: str, other_run: str = "", **fields: Any) -> None:
-        """Send a message to every connected process, and log it as an event with these ``fields``.
-
-        ``other_run`` is the text of a reservation with that code.
-        """
-        message = Announce(text, other_run)
+    def announce(self, text: str, **fields: Any) -> None:
+        """Send a message to every connected process, and log it as an event with these ``fields``."""
+        message = Announce(text)
         for peer in self._roster.peers.values():
             if peer.connected:
                 self._roster.send(peer, message)

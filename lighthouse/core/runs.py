@@ -5,11 +5,9 @@ torchft's managers have no traits. They are never refused or dismissed here.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import NamedTuple
 
 from lighthouse.common.deadlines import FINISHING_GROUPS_MS
 from lighthouse.common.messages import Finish, Hello, Identity, Process, Retired
@@ -27,9 +25,8 @@ longer. Then that group exits with status 0.
 _LATE_RESTART_MS = 1_800_000
 """The wait for a scheduler's restart of a group that has missed the end. Then it begins a new run."""
 MAX_STORED_LAUNCHES = 256
-_MAX_RIVALS = 64
+_MOST_LISTED = 8
 _HAS_FAILED = "the run has finished, but this group's script failed after training: see its earlier error"
-_OWN_JOB_ID = "give each run its own job_id (TORCHFT_PLUS_JOB_ID), and all groups of one run the same"
 
 
 class _Stage(Enum):
@@ -41,13 +38,6 @@ class _Stage(Enum):
     """Its script has ended without an error."""
 
 
-class _Rival(NamedTuple):
-    """A name for which another run has competed, with the traits of that run."""
-
-    name: str
-    traits: Traits
-
-
 @dataclass(slots=True)
 class _Group:
     """The newest process of one name."""
@@ -55,13 +45,6 @@ class _Group:
     process: Process
     identity: Identity
     arrived_ms: int
-    # Its traits when its torchrun first started it. Files may have been edited since.
-    launched_with: Traits
-    # What it adds to the traits on which the run agrees. A group that is admitted as an exception changes none of
-    # these.
-    standard: Traits
-    # It has come under a new name, with flags and a seed that no other group has.
-    is_guest: bool = False
     stage: _Stage = _Stage.UNFINISHED
     # The step at which it has stopped training.
     step: int = 0
@@ -96,16 +79,12 @@ class Runs:
         self.finished = finished
         # What the next quorum must wait for, as of the last ``apply``; empty if nothing.
         self.waiting = ""
-        # By name, the groups of the present run, dead or alive, in the order in which their names first appeared
-        # with their traits. That order decides which of two runs is the older one.
+        # By name, the groups of the present run, dead or alive.
         # Invariant: all of them have traits.
         self._groups: dict[str, _Group] = {}
         # By name, the groups that have come while the run was ending. They may belong to the next one.
         # Invariant: it is empty while ``_last_step`` is None.
         self._arrivals: dict[str, _Group] = {}
-        # The claims of other runs. Their traits are barred from all other names, until a group with them is
-        # admitted.
-        self._rivals: deque[_Rival] = deque(maxlen=_MAX_RIVALS)
         # The admitted processes that ``apply`` must remove, with their differences. ``apply`` empties it.
         self._foreign: dict[Process, list[str]] = {}
         # The processes that are known to have missed the end of ``finished``.
@@ -147,20 +126,20 @@ class Runs:
         """Record a process that the roster has accepted."""
         if not (hello.identity.traits or self._groups):
             return
-        traits = hello.identity.traits
-        new = _Group(
-            process, hello.identity, self._roster.timer.now_ms, launched_with=traits, standard=traits
-        )
+        new = _Group(process, hello.identity, self._roster.timer.now_ms)
+        is_member = self._roster.is_training(process, hello.quorum)
+        if is_member:
+            self._remove_strangers(new)
         if self._find(process) is not None:
             return  # It has only reconnected.
-        if self._roster.is_training(process, hello.quorum):
-            self._add_member(new)
+        if is_member:
+            self._previous_run_id = None
+            self._remember(new)
         elif (earlier := self._earlier_attempt(process, new.identity)) is not None:
             if earlier.stage is _Stage.FINISHED:
                 self._undo_finish()
             earlier.stage = _Stage.UNFINISHED
             new.failed_step = earlier.failed_step
-            new.launched_with = earlier.launched_with
             self._remember(new)
         elif self._last_step is not None:
             self._arrivals[process.replica_id] = new
@@ -168,21 +147,6 @@ class Runs:
             self._begin_run([new])
         else:
             self._add(new)
-
-    def name_contested(self, holder: Peer, challenger: Identity) -> None:
-        """Settle a contest of two live processes for one name.
-
-        If their traits differ, they are of two runs, and the older run stays.
-        """
-        group = self._find(holder.process)
-        if group is None or challenger.is_named:
-            return
-        signs = run_traits.differences(challenger.traits, [group.traits])
-        if not signs:
-            return
-        older = next(traits for traits in self._traits() if traits in (group.traits, challenger.traits))
-        rival = challenger.traits if older == group.traits else group.traits
-        self._expel(holder.replica_id, rival, signs)
 
     def closing(self, peer: Peer) -> None:
         """Record that a group has shut its Manager down."""
@@ -206,105 +170,41 @@ class Runs:
 
     def _screen_other_run(self, process: Process, hello: Hello) -> Retired | None:
         """Return the answer to a group of another run, while a group of the present one is connected (rule L14)."""
-        identity = hello.identity
         if self._roster.is_training(process, hello.quorum) or self._has_stopped():
             return None
-        signs = self._reasons_to_refuse(process, identity)
-        if not signs or not self._is_live():
-            return None
-        if self._is_rival(process, identity) and self._signs(identity):
-            # That run has now claimed two names, so neither was a replacement that started too early.
-            self._bar(process.replica_id, identity.traits)
-        return Retired(_another_run_text(signs), refused=True)
+        differences = self._differences_from_present(hello.identity)
+        return Retired(_another_run_text(differences), refused=True) if differences else None
 
     def _add(self, new: _Group) -> None:
         """Add a newcomer to the present run, or mark it for removal if it belongs to another (rule L14)."""
-        if signs := self._reasons_to_refuse(new.process, new.identity):
-            self._foreign[new.process] = signs
-            return
-        if self._is_second_guest(new):
-            signs = [run_traits.COMMAND, run_traits.SEED]
-            self._foreign[new.process] = signs
-            self._expel(new.process.replica_id, new.traits, signs)
-            return
-        self._note_differences(new)
-        self._remember(new)
+        if differences := self._differences_from_present(new.identity):
+            self._foreign[new.process] = differences
+        else:
+            self._remember(new)
 
-    def _note_differences(self, new: _Group) -> None:
-        """Announce that a group is admitted although it differs from the run, and note whether it is a guest."""
-        name = new.process.replica_id
-        run = self._traits()
-        signs = self._signs(new.identity)
-        changes = signs or run_traits.unexpected_differences(new.traits, run)
-        if not changes:
+    def _remove_strangers(self, member: _Group) -> None:
+        """Remove the groups that have come while a member of the running quorum was disconnected, and differ from it."""
+        if not _differences(member.identity, self._groups.values()):
             return
-        if self._is_restart(new.process, new.identity):
-            self._decisions.announce(
-                f"{name} returns with other settings than the run began with ({_listed(changes)}), and gets"
-                f" the run's state. If it belongs to another run, {_OWN_JOB_ID}"
-            )
-        elif len(run) > 1:
-            new.is_guest = bool(signs) and name not in self._groups
-            self._decisions.announce(
-                f"{name} joins although it differs from all other groups ({_listed(changes)})."
-                f" If it belongs to another run, {_OWN_JOB_ID}"
-            )
-
-    def _add_member(self, member: _Group) -> None:
-        """Add a member of the running quorum. The groups that came while it was disconnected must agree with it."""
-        self._previous_run_id = None
-        newcomers: list[_Group] = []
-        if run_traits.unexpected_differences(member.traits, self._traits()):
-            for name, group in list(self._groups.items()):
-                peer = self._roster.peer(group.process)
-                if not self._roster.is_training(group.process, peer.adopted if peer else None):
-                    newcomers.append(self._groups.pop(name))
-        self._remember(member)
-        for group in newcomers:
-            if group.process.replica_id != member.process.replica_id:
-                self._add(group)
+        for name, group in list(self._groups.items()):
+            peer = self._roster.peer(group.process)
+            if peer is None or self._roster.is_training(group.process, peer.adopted):
+                continue
+            if differences := _differences(group.identity, [member]):
+                del self._groups[name]
+                self._foreign[group.process] = differences
 
     def _remember(self, group: _Group) -> None:
         """Make ``group`` the newest process of its name, unless it has no traits."""
         if not group.traits:
             return
-        name = group.process.replica_id
-        earlier = self._groups.get(name)
-        if run_traits.signs_of_another_run(group.traits, self._standards()):
-            group.standard = {} if earlier is None else earlier.standard
-        if earlier is not None and earlier.traits != group.traits:
-            del self._groups[name]  # It must not pass for the older run in a contest.
-        self._groups[name] = group
-        for rival in [rival for rival in self._rivals if rival.traits == group.launched_with]:
-            self._rivals.remove(rival)
+        self._groups[group.process.replica_id] = group
         if len(self._groups) > MAX_REMEMBERED:
             del self._groups[next(iter(self._groups))]
         if self.finished is not None and group.identity.launch in self.finished.missed:
             missed = dict(self.finished.missed)
             del missed[group.identity.launch]  # Its next restart belongs to the present run.
             self.finished = replace(self.finished, missed=missed)
-
-    def _expel(self, name: str, rival: Traits, signs: list[str]) -> None:
-        """Remove the groups that have the traits of another run, which has claimed ``name``."""
-        intruders = {other.process for other in self._groups.values() if other.launched_with == rival}
-        if intruders & self._roster.ranks.keys():
-            self._decisions.announce(
-                f"groups of two runs have been in one quorum (they differ in {_listed(signs)}): {_OWN_JOB_ID}",
-                other_run="a group of another run may have contributed to the model",
-            )
-            members = self._roster.members()
-            if all(p.process in intruders or p.lost or self._roster.is_joiner(p) for p in members):
-                return  # They may hold the only state.
-        self._bar(name, rival)
-        for process in sorted(intruders):
-            del self._groups[process.replica_id]
-            self._foreign[process] = signs
-
-    def _bar(self, name: str, rival: Traits) -> None:
-        """Bar the traits ``rival`` from all names other than ``name``."""
-        claim = _Rival(name, rival)
-        if claim not in self._rivals:
-            self._rivals.append(claim)
 
     # --- the end of a run, and the start of the next (rules L15, L16) ---------------------------------------
 
@@ -322,8 +222,8 @@ class Runs:
                 self._continue_run()
             elif self._has_stopped():
                 self._end_run(stopped)
-        for process, signs in self._foreign.items():
-            self._roster.retire(process, _another_run_text(signs), refused=True)
+        for process, differences in self._foreign.items():
+            self._roster.retire(process, _another_run_text(differences), refused=True)
         self._foreign.clear()
 
     def _record_stop(self, group: _Group, stage: _Stage, step: int) -> None:
@@ -440,7 +340,6 @@ class Runs:
         waiting = [group for group in self._groups.values() if self._is_present(group)]
         self._groups = {}
         self._arrivals = {}
-        self._rivals.clear()
         self._last_step = None
         self._previous_run_id = None if self._roster.q_last is None else self._roster.q_last.id
         self._roster.effects.append(NewRun())
@@ -454,59 +353,9 @@ class Runs:
         group = self._groups.get(process.replica_id)
         return group if group is not None and group.process == process else None
 
-    def _traits(self) -> list[Traits]:
-        return [group.identity.traits for group in self._groups.values()]
-
-    def _standards(self) -> list[Traits]:
-        return [group.standard for group in self._groups.values() if group.standard]
-
-    def _reasons_to_refuse(self, process: Process, identity: Identity) -> list[str]:
-        """Return the differences that keep a group out of the present run."""
-        if self._is_rival(process, identity):
-            return run_traits.differences(identity.traits, self._traits()) or [run_traits.COMMAND]
-        signs = self._signs(identity)
-        has_explanation = not signs or run_traits.may_be_own(signs) or self._is_restart(process, identity)
-        return [] if has_explanation else signs
-
-    def _signs(self, identity: Identity) -> list[str]:
-        """Return the differences that suggest another run, unless the user or a torchrun vouches for the group."""
-        unseen = {
-            name: identity.traits[name] for name in run_traits.differences(identity.traits, self._traits())
-        }
-        signs = run_traits.signs_of_another_run(unseen, self._standards())
-        return signs if signs and not self._has_job_id_or_known_launch(identity) else []
-
-    def _has_job_id_or_known_launch(self, identity: Identity) -> bool:
-        launches = (group.identity.launch for group in self._groups.values() if group.identity.launch)
-        return identity.is_named or identity.launch in launches
-
-    def _is_rival(self, process: Process, identity: Identity) -> bool:
-        """Whether a process with these traits has competed for the name of another group."""
-        # A contest for its own name proves nothing: a replacement with other flags may have started too early.
-        is_barred = any(
-            rival.traits == identity.traits and rival.name != process.replica_id for rival in self._rivals
-        )
-        return is_barred and not self._has_job_id_or_known_launch(identity)
-
-    def _is_restart(self, process: Process, identity: Identity) -> bool:
-        """Whether it has the name, command and folders of a group of the run. ``name_contested`` follows if that is alive."""
-        if not identity.command:
-            return False
-        earlier = self._groups.get(process.replica_id)
-        if earlier is not None:
-            return earlier.identity.command == identity.command
-        # A Lighthouse that has restarted knows only the names of the groups that are away.
-        is_known = any(
-            one.replica_id == process.replica_id for one in (*self._roster.ranks, *self._roster.gone)
-        )
-        return is_known and any(group.identity.command == identity.command for group in self._groups.values())
-
-    def _is_second_guest(self, new: _Group) -> bool:
-        """Whether ``new`` shares the flags and the seed of a running guest. They are then not its own, but another run's."""
-        if new.process.replica_id in self._groups:
-            return False
-        guests = (group for group in self._groups.values() if group.is_guest and group.traits == new.traits)
-        return any(map(self._is_present, guests)) and not self._has_job_id_or_known_launch(new.identity)
+    def _differences_from_present(self, identity: Identity) -> list[str]:
+        """Return the traits in which a group differs from those with which it would train."""
+        return _differences(identity, filter(self._is_present, self._groups.values()))
 
     def _earlier_attempt(self, process: Process, identity: Identity) -> _Group | None:
         """Return the group that torchrun has restarted as ``process``. A group without a fixed name has got a new one."""
@@ -521,19 +370,20 @@ class Runs:
         earlier = self._groups.get(new.process.replica_id)
         if earlier is None or not earlier.is_unsupervised or earlier.stage is not _Stage.UNFINISHED:
             return False
-        is_same = new.traits == earlier.traits or self._is_restart(new.process, new.identity)
+        has_same_command = bool(new.identity.command) and new.identity.command == earlier.identity.command
+        is_same = has_same_command or new.traits == earlier.traits
         return is_same and new.arrived_ms < self._stopped_ms + _LATE_RESTART_MS
 
     def _is_next_run(self, new: _Group) -> bool:
         """Whether ``new`` replaces a run that has not finished, and of which no group is connected."""
-        run = self._traits()
+        run = [group.traits for group in self._groups.values()]
         if not run:
             return False
-        if run_traits.LAUNCHER in run_traits.unexpected_differences(new.traits, run):
+        differences = _differences(new.identity, self._groups.values())
+        if differences or run_traits.has_other_launcher(new.traits, run):
             return True
         follows_launcher = new.is_unsupervised and all(run_traits.LAUNCHER in traits for traits in run)
-        differs = bool(self._signs(new.identity)) or self._is_rival(new.process, new.identity)
-        return differs or (follows_launcher and self._roster.run_has_ended())
+        return follows_launcher and self._roster.run_has_ended()
 
     def _is_present(self, group: _Group) -> bool:
         peer = self._roster.peer(group.process)
@@ -561,13 +411,19 @@ class Runs:
         return True
 
 
-def _listed(signs: list[str]) -> str:
-    return "; ".join(signs)
+def _differences(identity: Identity, run: Iterable[_Group]) -> list[str]:
+    """Return the traits in which a group differs from ``run``. With a job ID, the user says which groups train together."""
+    if identity.is_named:
+        return []
+    return run_traits.differences(identity.traits, (group.traits for group in run))
 
 
-def _another_run_text(signs: list[str]) -> str:
+def _another_run_text(differences: list[str]) -> str:
+    listed = "; ".join(differences[:_MOST_LISTED]) + "; and more" * (len(differences) > _MOST_LISTED)
     return (
-        f"the Lighthouse serves another run, from which this group differs ({_listed(signs)}): {_OWN_JOB_ID}"
+        f"the Lighthouse serves another run, from which this group differs ({listed}): give each run its own job_id"
+        " (TORCHFT_PLUS_JOB_ID). If this group belongs to that run, start it like the others, or start all of them with"
+        " one job_id"
     )
 
 

@@ -25,6 +25,7 @@ def obey(point):
 
 def main():
     parser = argparse.ArgumentParser()
+    parser.add_argument("--replica-id")
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--note")
     parser.add_argument("--no-shutdown", action="store_true")

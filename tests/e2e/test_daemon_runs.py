@@ -76,10 +76,13 @@ def cluster(tmp_path):
 @pytest.mark.long
 def test_another_run_is_refused_although_each_group_has_its_own_flags(cluster, tmp_path):
     (hold := tmp_path / "hold.replica_0.0.1").touch()
-    groups = [cluster.start(index, "--note", str(index)) for index in range(2)]
+    groups = [cluster.start(index, "--replica-id", str(index)) for index in range(2)]
     cluster.until((tmp_path / "reached.replica_0.0.1").exists)
-    assert cluster.start(2, "--lr", "0.5").wait(280) != 0
-    assert "the Lighthouse serves another run" in cluster.log()
+    assert cluster.start(2, "--note", "other").wait(280) != 0
+    assert (
+        "the Lighthouse serves another run, from which this group differs (--note; arguments)"
+        in cluster.log()
+    )
     hold.unlink()
     cluster.assert_trained(groups)
     assert fetch_report(cluster.address)["replicas"] == 2

@@ -62,6 +62,7 @@ def test_a_port_trains_what_the_original_does(start, diff, ranks, steps, saved):
 
     def group(lighthouse, index, dies_after=0):
         job = {"TORCHFT_LIGHTHOUSE": lighthouse.address(), "NUM_REPLICA_GROUPS": "2"}
+        job["TORCHFT_PLUS_JOB_ID"] = "ported"  # Each process has arguments of its own.
         return start("ported.py", ranks, dies_after, REPLICA_ID=f"replica_{index}", **job)
 
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=2) as lighthouse:

@@ -98,7 +98,7 @@ def test_gradients_that_are_not_finite_change_the_status_only_if_their_batch_is_
 
 
 @pytest.mark.policy("other_run")
-def test_a_group_of_another_run_in_a_quorum_gives_status_9():
+def test_a_stored_run_that_had_a_group_of_another_run_keeps_status_9():
     history = history_of(commit(1), seen(Code.OTHER_RUN))
     assert history.summary(FINISHED).unaccepted == ["other_run"]
 

@@ -7,20 +7,13 @@ from pathlib import Path
 import pytest
 from core_driver import Driver, process
 
-from lighthouse.common.messages import FINISHED, Announce, Finish, Head, Identity, Position, Progress
+from lighthouse.common.messages import FINISHED, Finish, Head, Identity, Position, Progress
 from lighthouse.core.interface import ExitSeen
-from lighthouse.core.run_traits import (
-    COMMAND,
-    GROUPS,
-    INNER_OPTIMIZER,
-    LAUNCHER,
-    OPTIMIZER,
-    SEED,
-    restart_key,
-)
+from lighthouse.core.run_traits import LAUNCHER, START, restart_key
 from lighthouse.server.storage import SqliteStorage
 
-USUAL = dict.fromkeys((COMMAND, GROUPS, INNER_OPTIMIZER, OPTIMIZER, SEED), "usual")
+PROGRAM, FLAG, FOLDER, SETTING = COMPARED = "program", "--slope", "output folder", "steps in job.toml"
+USUAL = dict.fromkeys((*COMPARED, START), "usual")
 LAST = 40
 
 
@@ -40,10 +33,10 @@ def start(
     driver.ask(name)
 
 
-def running(*changed: str, own: str = "") -> Driver:
+def running(*changed: str) -> Driver:
     driver = Driver(expected_replicas=3)
     for name in "abc":
-        start(driver, name, *changed, own=own, command="train")
+        start(driver, name, *changed, command="train")
     for name in "abc":
         driver.steps[process(name)] = LAST - 2
         driver.heartbeat(name, 1)
@@ -80,47 +73,51 @@ def losses(driver: Driver) -> list[int]:
     return [line.fields["lost_steps"] for line in driver.log if "lost_steps" in line.fields]
 
 
-@pytest.mark.parametrize("trait", [OPTIMIZER, INNER_OPTIMIZER, GROUPS])
-def test_two_differences_are_refused_without_a_round(trait: str) -> None:
+@pytest.mark.parametrize("trait", COMPARED)
+@pytest.mark.parametrize(("name", "attempt"), [("d", 0), ("a2", 0), ("c2", 0), ("c2", 1)])
+def test_one_difference_is_refused_whether_the_name_is_new_taken_or_vacant(
+    trait: str, name: str, attempt: int
+) -> None:
     driver = running()
-    start(driver, "d", trait, COMMAND)
-    (answer,) = driver.retired("d")
-    assert answer.refused and trait in answer.reason and "job_id" in answer.reason
-    assert not driver.round and driver.core.is_outsider(process("d"))
+    driver.exit_seen("c")
+    start(driver, name, trait, attempt=attempt, command="train")
+    (answer,) = driver.retired(name)
+    assert answer.refused and f"({trait})" in answer.reason and "TORCHFT_PLUS_JOB_ID" in answer.reason
+    assert driver.core.is_outsider(process(name))
+    start(driver, "c3", command="train")
+    driver.ask_fenced("a b")
+    assert driver.members == "a b c3"
 
 
-@pytest.mark.parametrize("trait", USUAL)
-def test_one_difference_is_only_announced(trait: str) -> None:
+def test_a_refusal_begins_no_round() -> None:
+    driver = running()
+    start(driver, "d", FLAG)
+    assert fate(driver, "d") == "refused" and not driver.round
+
+
+def test_the_first_quorum_has_only_groups_of_one_run() -> None:
+    driver = Driver(expected_replicas=2)
+    start(driver, "a")
+    start(driver, "b", FOLDER)
+    start(driver, "b2")
+    assert fate(driver, "b") == "refused" and driver.members == "a b2"
+
+
+@pytest.mark.parametrize(("trait", "expected"), [("--verbose", "refused"), ("plots.py", "admitted")])
+def test_a_further_flag_is_a_difference_and_a_further_module_is_none(trait: str, expected: str) -> None:
     driver = running()
     start(driver, "d", trait)
-    assert fate(driver, "d") == "admitted" and trait in driver.announcements("a")
-
-
-@pytest.mark.parametrize(
-    ("trait", "expected"), [(SEED, "admitted"), (GROUPS, "admitted"), (OPTIMIZER, "refused")]
-)
-def test_groups_may_have_their_own_flags(trait: str, expected: str) -> None:
-    driver = running(own=COMMAND)
-    assert driver.members == "a b c" and not driver.announcements("a")
-    start(driver, "d", trait, own=COMMAND)
+    assert fate(driver, "d") == expected
+    driver = running(trait)
+    start(driver, "d")
     assert fate(driver, "d") == expected
 
 
-def has_reservation(driver: Driver, name: str = "a") -> bool:
-    return any(isinstance(one, Announce) and one.reservation for one in driver.messages(name))
-
-
-@pytest.mark.parametrize("edited", [(OPTIMIZER, COMMAND), (INNER_OPTIMIZER, SEED), tuple(USUAL)])
-@pytest.mark.parametrize("is_silent", [False, True])
-def test_a_group_returns_whatever_has_been_edited(edited: tuple[str, ...], is_silent: bool) -> None:
-    driver = running()
-    if not is_silent:
-        driver.exit_seen("c")
-    start(driver, "c2", *edited, command="train")
-    driver.wait(61_000, "a b c2")
-    driver.ask_fenced("a b")
-    assert driver.members == "a b c2" and "returns with other settings" in driver.announcements("a")
-    assert not has_reservation(driver)
+def test_a_group_that_lacks_a_trait_opens_the_run_to_no_other() -> None:
+    driver = running("plots.py")
+    start(driver, "d")
+    start(driver, "e", own="plots.py")
+    assert (fate(driver, "d"), fate(driver, "e")) == ("admitted", "refused")
 
 
 def test_a_restarted_lighthouse_readmits_a_member_of_its_last_quorum() -> None:
@@ -130,93 +127,45 @@ def test_a_restarted_lighthouse_readmits_a_member_of_its_last_quorum() -> None:
         driver.hellos[name] = before.hellos[name]
         driver.connect(name, before.quorum)
     driver.exit_seen("c")
-    start(driver, "c2", OPTIMIZER, COMMAND, command="train")
-    assert fate(driver, "c2") == "admitted"
+    start(driver, "c2", FLAG)
+    start(driver, "c3")
+    assert (fate(driver, "c2"), fate(driver, "c3")) == ("refused", "admitted")
 
 
-@pytest.mark.parametrize(("name", "command"), [("c2", "train --lr 1"), ("c2", ""), ("d", "train")])
-def test_a_return_needs_both_the_name_and_the_command(name: str, command: str) -> None:
+@pytest.mark.parametrize("attempt", [0, 1])
+def test_a_group_that_came_while_the_members_were_disconnected_is_refused_when_they_return(
+    attempt: int,
+) -> None:
     driver = running()
+    quorum = driver.quorum
     driver.exit_seen("c")
-    start(driver, name, OPTIMIZER, COMMAND, command=command)
-    assert fate(driver, name) == "refused"
+    for name in "ab":
+        driver.disconnect(name)
+    start(driver, "c2", SETTING, attempt=attempt)
+    driver.connect("a", quorum)
+    assert (fate(driver, "a"), fate(driver, "c2")) == ("admitted", "refused")
 
 
-@pytest.mark.parametrize(("name", "changed"), [("c2", (OPTIMIZER, COMMAND)), ("d", (SEED, COMMAND))])
-def test_an_exception_opens_the_run_to_no_other(name: str, changed: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("attempt", [0, 1])
+def test_groups_that_all_restart_after_an_edit_train_together(attempt: int) -> None:
     driver = running()
-    driver.exit_seen("c")
-    start(driver, name, *changed, command="train")
-    start(driver, "e", GROUPS, own=COMMAND)
-    assert (fate(driver, name), fate(driver, "e")) == ("admitted", "refused")
+    for name in "abc":
+        driver.exit_seen(name)
+    for name in ("a2", "b2", "c2"):
+        start(driver, name, SETTING, attempt=attempt)
+    assert driver.members == "a2 b2 c2"
 
 
-@pytest.mark.parametrize("changed", [(OPTIMIZER, COMMAND), (SEED, COMMAND), (SEED,)])
-@pytest.mark.parametrize("order", ["a2 b2", "b2 a2"])
-def test_a_second_run_does_not_keep_the_name_of_a_dead_group(changed: tuple[str, ...], order: str) -> None:
-    driver = running()
-    driver.exit_seen("a")
-    for name in order.split():
-        start(driver, name, *changed, command="train")
-        driver.pong("b")
-    assert [fate(driver, name) for name in ("b", "c", "a2", "b2")] == [
-        "admitted",
-        "admitted",
-        "refused",
-        "rejected",
-    ]
-
-
-def test_a_refused_run_gets_no_place_that_falls_vacant_but_torchruns_restart_does() -> None:
-    driver = running()
-    for name in ("a2", "b2"):
-        start(driver, name, OPTIMIZER, COMMAND, command="train")
-        driver.pong("a")
-    driver.exit_seen("a")
-    start(driver, "a3", OPTIMIZER, COMMAND, command="train")
-    start(driver, "a4", OPTIMIZER, COMMAND, command="train", attempt=1)
-    start(driver, "d", OPTIMIZER, COMMAND, command="train")
-    assert [fate(driver, name) for name in ("a3", "a4", "d")] == ["refused", "admitted", "refused"]
-
-
-def test_a_contest_does_not_remove_a_group_that_torchrun_has_restarted_after_an_edit() -> None:
-    driver = running()
-    driver.exit_seen("c")
-    start(driver, "c2", OPTIMIZER, COMMAND, command="train", attempt=1)
-    start(driver, "a2", OPTIMIZER, COMMAND, command="train")
-    driver.pong("a")
-    assert (fate(driver, "c2"), fate(driver, "a2")) == ("admitted", "rejected")
-
-
-def test_one_group_may_have_its_own_flags_and_seed_also_after_a_restart() -> None:
-    driver = running()
-    start(driver, "d", SEED, COMMAND)
-    assert fate(driver, "d") == "admitted" and SEED in driver.announcements("a")
-    driver.exit_seen("d")
-    start(driver, "d2", SEED, COMMAND)
-    start(driver, "e", COMMAND, own=SEED)
-    assert fate(driver, "d2") == fate(driver, "e") == "admitted"
-
-
-@pytest.mark.parametrize("second", ["a2", "e"])
-def test_a_second_group_with_those_flags_and_that_seed_shows_another_run(second: str) -> None:
-    driver = running()
-    start(driver, "d", SEED, COMMAND)
-    driver.ask_fenced("a b c")
-    start(driver, second, SEED, COMMAND)
-    driver.pong("a")
-    assert fate(driver, "d") == "refused" and fate(driver, second) != "admitted" and has_reservation(driver)
-
-
-def test_a_late_restart_after_an_edit_does_not_train_again() -> None:
+@pytest.mark.parametrize("attempt", [0, 1])
+def test_a_late_restart_after_an_edit_does_not_train_again(attempt: int) -> None:
     driver = succeed(closing(), "ab")
-    start(driver, "c2", OPTIMIZER, COMMAND, command="train")
+    start(driver, "c2", SETTING, command="train", attempt=attempt)
     driver.wait(61_000, "c2")
     assert fate(driver, "c2") == "dismissed"
 
 
-def test_a_job_id_a_torchrun_or_a_launcher_vouches_for_a_group() -> None:
-    for changed, options in (((), {"named": True}), ((), {"attempt": 1}), ((LAUNCHER,), {})):
+def test_a_job_id_or_a_launcher_vouches_for_a_group() -> None:
+    for changed, options in (((), {"named": True}), ((LAUNCHER,), {})):
         driver = running(*changed)
         driver.exit_seen("c")
         start(driver, "c2", *USUAL, *changed, **options)
@@ -225,7 +174,7 @@ def test_a_job_id_a_torchrun_or_a_launcher_vouches_for_a_group() -> None:
 
 def test_a_second_launcher_is_refused_until_the_first_has_ended() -> None:
     driver = running(LAUNCHER)
-    start(driver, "d", COMMAND, own=LAUNCHER)
+    start(driver, "d", FOLDER, own=LAUNCHER)
     assert fate(driver, "d") == "refused"
     for name in "abc":
         driver.exit_seen(name)
@@ -243,31 +192,6 @@ def test_a_group_without_traits_is_neither_refused_nor_dismissed() -> None:
         assert fate(driver, "c2") == "admitted"
 
 
-@pytest.mark.parametrize("joins_first", [False, True])
-def test_a_contested_name_exposes_the_other_groups_of_that_run(joins_first: bool) -> None:
-    driver = running()
-    if joins_first:
-        start(driver, "d", COMMAND)
-        driver.ask_fenced("a b c")
-    start(driver, "a2", COMMAND)
-    driver.pong("a")
-    if not joins_first:
-        start(driver, "d", COMMAND)
-    assert (fate(driver, "a2"), fate(driver, "d")) == ("rejected", "refused")
-    assert has_reservation(driver) == joins_first
-
-
-def test_a_replacement_that_started_too_early_may_try_again() -> None:
-    driver = running()
-    start(driver, "a2", COMMAND)
-    driver.pong("a")
-    driver.exit_seen("a")
-    start(driver, "a3", COMMAND)
-    driver.exit_seen("b")
-    start(driver, "b2", COMMAND)
-    assert fate(driver, "a3") == fate(driver, "b2") == "admitted"
-
-
 @pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "a")])
 def test_a_restart_does_not_hide_an_error_after_training(before: str, after: str) -> None:
     driver = succeed(closing(), before)
@@ -279,7 +203,7 @@ def test_a_restart_does_not_hide_an_error_after_training(before: str, after: str
 def test_members_take_precedence_after_a_restart_of_the_lighthouse() -> None:
     before = running()
     driver = Driver(before.record)
-    start(driver, "d", OPTIMIZER, COMMAND)
+    start(driver, "d", FLAG)
     driver.hellos["a"] = before.hellos["a"]
     driver.connect("a", before.quorum)
     assert (fate(driver, "a"), fate(driver, "d")) == ("admitted", "refused")
@@ -362,7 +286,7 @@ def test_a_schedulers_late_restart_is_dismissed_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "changed", "pause_ms"), [("a2", [], 0), ("c2", [COMMAND], 0), ("c2", [], 1_800_000)]
+    ("name", "changed", "pause_ms"), [("a2", [], 0), ("c2", [FLAG], 0), ("c2", [], 1_800_000)]
 )
 def test_any_other_single_group_begins_a_new_run(name: str, changed: list[str], pause_ms: int) -> None:
     driver = succeed(closing(), "ab")
@@ -372,9 +296,7 @@ def test_any_other_single_group_begins_a_new_run(name: str, changed: list[str], 
     assert driver.members == name and not losses(driver)
 
 
-@pytest.mark.parametrize(
-    ("changed", "lost"), [([COMMAND], [LAST - 2]), ([COMMAND, OPTIMIZER], []), ([COMMAND, SEED], [])]
-)
+@pytest.mark.parametrize(("changed", "lost"), [([], [LAST - 2]), ([FLAG], [])])
 def test_only_the_same_run_inherits_the_loss_of_a_killed_one(changed: list[str], lost: list[int]) -> None:
     driver = running()
     for name in "abc":

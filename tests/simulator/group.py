@@ -127,8 +127,8 @@ class Group(Processes):
             system.exit(str(error), 1)
         if isinstance(runtime.control_thread, LeaderControlThread):
             # Each process has flags of its own, as after an update. Rule L14 must refuse none.
-            traits = dict.fromkeys((run_traits.COMMAND, run_traits.OPTIMIZER), str(self.process))
-            runtime.control_thread.identity = Identity({**traits, run_traits.LAUNCHER: "simulator"})
+            traits = {"arguments": str(self.process), run_traits.LAUNCHER: "simulator"}
+            runtime.control_thread.identity = Identity(traits)
             if self.world.settings.announces_groups:
                 runtime.control_thread.starting_groups = self.world.settings.groups
         view = self.view.ranks[rank] = RankView(life.name, self.view, runtime.loop.core, replica)

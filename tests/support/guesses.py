@@ -217,11 +217,11 @@ GUESSES = (
         marks="error reason",
     ),
     Entry(
-        "Without a `job_id`, the command, the seed and the optimizer's settings show whether a group belongs to the"
-        " run of a standalone Lighthouse.",
-        if_wrong="A group of the run is refused, or **two runs that differ too little train one model.** Set `job_id`.",
-        files="lighthouse/core/run_traits.py core/manager/start/identity.py",
-        marks="COMMAND",
+        "Without a `job_id`, a flag's name shows whether it gives a group its place or its checkpoint, and a variable's name"
+        " whether it is a seed or a learning rate.",
+        if_wrong="A group of the run is refused, or **two runs that differ in nothing else train one model.** Set `job_id`.",
+        files="core/manager/start/identity.py",
+        marks="_PLACE",
     ),
     Entry(
         "The text of a loading error shows whether a checkpoint is damaged, or belongs to another model.",
@@ -300,7 +300,8 @@ GUESSES = (
     ),
     Entry(
         "A TorchTitan job is identified by its config, with its functions' bytecode and closures, and the user's imported files.",
-        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in installed packages, in data files, or in code that is imported during training.**",
+        if_wrong="**A job without a checkpointer continues the unfinished save of one that differs only in installed"
+        " packages, in data files, or in code that is imported during training.**",
         files="titan/training/unfinished.py",
         marks="bytecode closures walk",
     ),

@@ -85,7 +85,8 @@ def test_the_manual_gives_the_policys_responses_and_what_each_setting_accepts():
     manual = (ROOT / "docs/reservations.md").read_text()
     listed = dict(re.findall(r"(?m)^\| `(\w+)` \| \w+ \| (stop|keep out|status 9) \|", manual))
     assert "`validation_differs`" in manual and "stops the run" in manual.partition("`validation_differs`")[2]
-    responses = {code.value: one.value.replace("fail", "status 9") for code, one in policy.RESPONSES.items()}
+    raised = {code: one for code, one in policy.RESPONSES.items() if code not in RETIRED}
+    responses = {code.value: one.value.replace("fail", "status 9") for code, one in raised.items()}
     assert listed | {"validation_differs": "stop"} == responses
     table = manual.partition("| Setting | Accepts |")[2].partition("\n\n")[0].splitlines()[2:]
     elastic, windows, *others = (set(re.findall(r"`(\w+)`", row.split("|")[2])) for row in table)

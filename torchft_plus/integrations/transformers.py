@@ -222,6 +222,7 @@ class FaultTolerantMixin(HubUploads):
             SIZES.disable(type(self).__name__, job.storage.warn)
             job.loss_collectives.stop()
         job.folders.add(args, "output_dir")
+        job.services.peers.output_folder = os.fspath(args.output_dir)
         self._role = WriterRole(job)
         if args.should_save and not self._role.is_returning:
             # Trainer does this only in the writer's group.

@@ -108,7 +108,8 @@ class Runs:
             TITAN_RESULT=str(self.folder / f"{name}.json"),
             **environment,
         )
-        return self.fork(name, [str(PROCESS), "--job.config_file", str(file), *arguments], **environment)
+        job = "--fault_tolerance.job_id=test"  # Each group has a file of its own.
+        return self.fork(name, [str(PROCESS), "--job.config_file", str(file), job, *arguments], **environment)
 
     def fork(self, name: str, command: list[str], **environment: str) -> Any:
         log = self.folder / f"{name}.log"

@@ -55,7 +55,7 @@ from torchft_plus.core.manager.training.readers import Reader
 from torchft_plus.core.manager.training.shard_step import ShardStep
 from torchft_plus.core.manager.training.step_data import DataOfSteps
 from torchft_plus.core.manager.training.warm_up import without_trace
-from torchft_plus.core.process import scaling, standby
+from torchft_plus.core.process import standby
 from torchft_plus.core.reduce.codec import Codec
 from torchft_plus.core.reduce.codec import codec as codec_named
 from torchft_plus.core.reduce.layout import MEBIBYTE
@@ -792,16 +792,8 @@ class Manager:
             self.restore_commit(head, self.positions, self.reader_states)
             self._generators.caught_up(head.step)
         self._job.parts.get(RehearsalGuard).before_first_step()
-        report_ready(self._job, self._runtime, self._data_groups)
+        report_ready(self._job, self._runtime)
         return bool(loaded)
-
-    def _data_groups(self) -> int | None:
-        """Return the number of groups that share the data, if it is known."""
-        try:
-            return self.data_world_size() // self._runtime.settings.group_world_size
-        except ValueError:
-            groups = scaling.widest_untracked_split()
-            return groups if groups > 1 else None
 
     def _on_sigterm(self, signum: int, frame: FrameType | None) -> None:
         del frame

@@ -51,18 +51,6 @@ class Command:
             values[word.option] = values.get(word.option, "") + word.value
         return values
 
-    def flags(self) -> Iterator[tuple[str, str]]:
-        """Yield the arguments' names and values, to compare commands in order. Only ``--name`` takes the next word."""
-        for word in self.arguments:
-            name, equals, value = word.text.partition("=")
-            if equals:
-                yield name, ""
-                yield name, value
-            elif word.text.startswith("--"):
-                yield word.text, ""
-            else:
-                yield word.follows if word.follows.startswith("--") else "", word.text
-
     def without_launch_options(self) -> Command:
         """Leave out what differs between the launches or ranks of one job, such as ``--local_rank 1``."""
         return self._with([word.text for word in self.arguments if not _is_per_launch(word)])

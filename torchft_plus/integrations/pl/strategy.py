@@ -333,6 +333,8 @@ class FaultTolerant(Checkpointing):
         # With manual optimization each backward is a step, and only the script knows how many a batch has.
         steps = trainer.estimated_stepping_batches if self._manual is None else math.inf
         job.announce(steps, job.loader.batch_size)
+        # A checkpoint's own folder may have a version number, which a restarted group would count up.
+        job.services.peers.output_folder = trainer.default_root_dir
         for saver in self._savers:
             job.folders.add(saver, "dirpath")
         if job.services.settings.group_rank == 0:

@@ -24,6 +24,7 @@ LOOPS = pytest.mark.parametrize("with_loader", [True, False], ids=["steps", "Con
 def two_groups(monkeypatch, tmp_path):
     monkeypatch.setenv("NUM_REPLICA_GROUPS", str(GROUPS))
     monkeypatch.setenv("TORCHFT_PLUS_EVENTS", str(tmp_path))
+    monkeypatch.setenv("TORCHFT_PLUS_JOB_ID", "returns")  # A returning group may be another program.
     with generators_kept():
         yield
 

@@ -11,14 +11,6 @@ AMBIGUOUS = (
 )
 
 
-def test_the_lighthouse_gets_the_same_flags():
-    flags = " ".join(f"{name}:{value}" for name, value in Command(AMBIGUOUS.split()).flags())
-    assert flags == (
-        ":data/a :-n :2 --lr: --lr:1e-3 --opt: a: a:b --resume: epoch: epoch:3.ckpt --local_rank: --local_rank:1"
-        " --8bit: --8bit:on --clip: --clip:-1"
-    )
-
-
 def test_an_autosave_records_the_same_options():
     assert identity_of(Command(AMBIGUOUS.split()), "/a", {}, {}).options == {
         "the script's name": "ed183d67207d",

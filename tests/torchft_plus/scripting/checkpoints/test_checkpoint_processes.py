@@ -28,7 +28,8 @@ def test_the_last_checkpoint_is_complete(tmp_path, mode, statuses):
     groups, log = len(statuses), tmp_path / "log"
     with LighthouseServer(bind="127.0.0.1:0", min_replicas=1, expected_replicas=groups) as lighthouse:
         command = [str(Path(__file__).with_name("checkpoint_group.py")), str(tmp_path), lighthouse.address()]
-        processes = [Forked([*command, str(group), mode], os.environ, log) for group in range(groups)]
+        variables = os.environ | {"TORCHFT_PLUS_JOB_ID": "saves"}  # Each group has arguments of its own.
+        processes = [Forked([*command, str(group), mode], variables, log) for group in range(groups)]
         try:
             assert sorted(process.wait(120) for process in processes) == statuses, log.read_text()
         finally:

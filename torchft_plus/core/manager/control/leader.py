@@ -51,7 +51,7 @@ from lighthouse.common.messages import (
     Revoke,
     Up,
 )
-from lighthouse.common.reservations import Code, Reservation, warning_fields
+from lighthouse.common.reservations import Code
 from lighthouse.common.wire import Limits, Order
 from torchft_plus.core.manager.control.alarm import Alarm
 from torchft_plus.core.manager.control.control_thread import RENDEZVOUS_POLL_MS, ControlThread
@@ -452,9 +452,6 @@ class LeaderControlThread(ControlThread):
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)
-            if message.reservation:
-                reservation = Reservation(Code.OTHER_RUN, message.reservation)
-                self._events.emit("warning", **warning_fields(message.text, reservation))
 
     async def _probe(self, probe: Probe) -> None:
         """Tell the Lighthouse which members this evicted group can connect to (rule L8)."""

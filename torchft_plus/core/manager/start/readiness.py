@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Callable
 
 import xxhash
 
@@ -29,14 +28,10 @@ from torchft_plus.pb import peer_pb2 as pb
 logger = logging.getLogger(__name__)
 
 
-def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], int | None]) -> None:
+def report_ready(job: JobServices, runtime: Runtime) -> None:
     """Check this rank's set-up, and tell its leader that it is ready for a quorum.
 
     Call on all ranks, once everything is registered and loaded. A standby waits here until it takes over.
-
-    Args:
-        job, runtime: the Manager's.
-        data_groups: returns the number of groups that share the data, if it is known.
     """
     if job.status.windowed and job.step.data:
         raise ManagerError(
@@ -61,7 +56,7 @@ def report_ready(job: JobServices, runtime: Runtime, data_groups: Callable[[], i
     )
     if isinstance(runtime.control_thread, LeaderControlThread):
         runtime.control_thread.identity = identity.describe(
-            runtime.settings, job.state.optimizers(), data_groups(), job.status.windowed
+            runtime.settings, job.peers.output_folder, job.differences.accepted
         )
         runtime.control_thread.starting_groups = job.peers.starting_groups
     if standby.is_waiting():

@@ -43,6 +43,8 @@ class Peers:
         self._phase = phase
         self.starting_groups = 0
         """How many groups the run starts with, or 0 if that is unknown. The first step waits for them (rule R3)."""
+        self.output_folder = ""
+        """Where the trainer writes, if that is known. Without a job ID, the other groups must name the same (rule L14)."""
         self._part_s: dict[str, float | None] = {}
         """How long a part of each shared computation took the last time."""
 
