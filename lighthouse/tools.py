@@ -27,6 +27,7 @@ from lighthouse.server.scale_orders import MOST_REPLICAS
 from lighthouse.server.status import describe
 
 ADDRESS_VARIABLE = "TORCHFT_LIGHTHOUSE"
+JOB_VARIABLE = "TORCHFT_PLUS_JOB_ID"
 ADDRESS_FILE = "lighthouse.address"
 TOKEN_FILE = "token"
 """The names of the files that a launcher writes into the run folder."""
@@ -78,17 +79,30 @@ def add_place(parser: Parser, positional: bool = True) -> None:
         help="same as the positional argument" if positional else text,
     )
     parser.add_argument(
-        "--job-id", type=identifier, default="", help="needed if the Lighthouse has several jobs"
+        "--job-id",
+        type=identifier,
+        default="",
+        help=f"needed if the Lighthouse has several jobs (default: ${JOB_VARIABLE})",
     )
 
 
+class PlaceParser(Parser):
+    """The parser of a command with ``add_place``. A run folder has its own job, so ``JOB_VARIABLE`` does not apply to one."""
+
+    def read(self, words: Sequence[str]) -> argparse.Namespace:
+        options = super().read(words)
+        if not options.job_id and not os.path.isdir(options.where):
+            options.job_id = os.environ.get(JOB_VARIABLE, "")
+        return options
+
+
 def _parser(command: str, description: str) -> Parser:
-    parser = Parser(command, description, f"{SECURITY}\n\n{STATUSES}")
+    parser = PlaceParser(command, description, f"{SECURITY}\n\n{STATUSES}")
     add_place(parser)
     return parser
 
 
-class _ParserWithOperands(Parser):
+class _ParserWithOperands(PlaceParser):
     """For a command with further arguments. The folder or address may precede or follow them, and is known by its form."""
 
     def __init__(self, command: str, description: str, operands: str) -> None:

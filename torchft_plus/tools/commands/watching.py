@@ -27,7 +27,7 @@ from lighthouse.history.progress import head_count
 from lighthouse.history.report import SCHEMA, report_of
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
-from lighthouse.tools import SECURITY, Command, add_place, locate
+from lighthouse.tools import SECURITY, Command, PlaceParser, add_place, locate
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.events.event_folder import read_history
 
@@ -42,7 +42,7 @@ _TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
 
 
 def _report_parser() -> Parser:
-    parser = Parser("report", _REPORT, f"{SECURITY}\n\n{STATUSES}")
+    parser = PlaceParser("report", _REPORT, f"{SECURITY}\n\n{STATUSES}")
     add_place(parser)
     parser.add_argument(
         "--baseline",
@@ -113,7 +113,7 @@ def _top_parser() -> Parser:
     description = (
         "Show a run live, until it ends or you press Ctrl-C. Without a terminal, print one line per update."
     )
-    parser = Parser("top", description, f"{SECURITY}\n\n{STATUSES}")
+    parser = PlaceParser("top", description, f"{SECURITY}\n\n{STATUSES}")
     add_place(parser)
     parser.add_argument(
         "--every-s", type=seconds, help="seconds between updates (default: 1, or 5 without a terminal)"

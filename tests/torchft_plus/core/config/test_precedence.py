@@ -23,6 +23,7 @@ from support.documented_settings import (
 from torch.utils.data import DataLoader
 
 import torchft_plus as ft
+from lighthouse import cli as lighthouse_cli
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError, RunFile
@@ -39,6 +40,7 @@ from torchft_plus.core.manager.settings import Settings
 from torchft_plus.scripting.torchft_api.process_group.choice import ChosenGroup
 from torchft_plus.titan import manager_setup
 from torchft_plus.titan.config import read
+from torchft_plus.tools.commands import watching
 from torchft_plus.tools.runs.run import load_for_launch
 
 FILE = Path("run.toml")
@@ -250,6 +252,17 @@ def test_a_tool_names_the_variable_that_is_wrong_or_conflicts(command, monkeypat
         monkeypatch.setenv("TORCHFT_PLUS_EXACT_SUMS", text)
         assert main([*command.split(), str(FILE)]) == 2
         assert sentence in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command", ["status", "top", "report", "dashboard", "stacks", "stop", "scale 2", "mark-dead a"]
+)
+def test_a_command_addresses_the_job_of_the_variable_unless_it_has_a_flag_or_a_folder(command, monkeypatch):
+    export(monkeypatch, variables(["job_id"]))
+    name, *operands = command.split()
+    parser = (lighthouse_cli.COMMANDS | watching.COMMANDS)[name].parser()
+    places = ([], [ADDRESS], [ADDRESS, "--job-id=given"], [str(Path.cwd())])
+    assert [parser.read([*place, *operands]).job_id for place in places] == ["17", "17", "given", ""]
 
 
 def test_a_password_in_a_variable_arrives_without_a_command_line_or_a_message(monkeypatch):
