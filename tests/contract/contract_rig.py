@@ -91,6 +91,11 @@ class Job:
     def front_end(self):
         return importlib.import_module(f"contract_{self.name}")
 
+    @property
+    def has_constant_batch(self):
+        """The other scripts have flat loops, which cannot compute another group's batch, and refuse ``balance``."""
+        return self.name in ("plain", "titan", "trainer", "lightning")
+
     def launch(self, *faults, keys="", **options):
         """Run the job to its end, and check that each of ``faults`` has happened.
 

@@ -7,9 +7,7 @@ import pytest
 from contract_probe import Fault
 from contract_recipe import SAVE_EVERY
 
-# On a busy machine, balancing could leave the group without a forward to hang in.
 KEYS = """
-fault_tolerance.balance = false
 fault_tolerance.early_eviction = "always"
 fault_tolerance.timeout_ms = 36_000
 fault_tolerance.busy_timeout_ms = 36_000
@@ -27,7 +25,9 @@ def check_hang(job, place, rank):
         {"at": "write", "step": SAVE_EVERY} if place == "save" else {"at": "forward", "step": 7, "group": 1}
     )
     fault = Fault(do, rank=rank, **point)
-    run = job.launch(*SLOW_START, fault, keys=KEYS, hangs=place)
+    # On a busy machine, balancing could leave the group without a forward to hang in.
+    even_shares = "fault_tolerance.balance = false" if job.has_constant_batch else ""
+    run = job.launch(*SLOW_START, fault, keys=KEYS + even_shares, hangs=place)
     assert run.status == 0 and run.killed_groups_returned(), run
     job.assert_right_output()
     group = run.rows("killed")[0]["group"]

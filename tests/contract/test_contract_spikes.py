@@ -8,15 +8,14 @@ from support.event_logs import events_in
 
 AFTER = 13
 SKIP = 'fault_tolerance.on_spike = "skip"'
-RECOMPUTING = ("plain", "titan", "trainer", "lightning")
-"""The rig's other scripts have flat loops, which cannot compute another group's batch."""
 long = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)
-def even_shares(monkeypatch):
+def even_shares(monkeypatch, job):
     """On a busy machine, balancing could leave a group without a micro-batch in the step of its spike."""
-    monkeypatch.setenv("TORCHFT_PLUS_BALANCE", "false")
+    if job.has_constant_batch:
+        monkeypatch.setenv("TORCHFT_PLUS_BALANCE", "false")
 
 
 def faulty_host(job):
@@ -51,7 +50,7 @@ def test_by_default_a_spike_is_applied_and_reported(job):
 @long
 def test_a_faulty_host_does_not_change_the_result(job):
     run = job.launch(faulty_host(job), keys=SKIP)
-    action = "recomputed" if job.name in RECOMPUTING else "dropped"
+    action = "recomputed" if job.has_constant_batch else "dropped"
     assert spikes(run) == [("replica_1", AFTER + 1, action)], run
     assert run.status == 0 and ("spikes_dropped" in run.codes) == (action == "dropped"), run
     job.assert_right_output()
@@ -61,7 +60,7 @@ def test_a_faulty_host_does_not_change_the_result(job):
 @long
 def test_a_bad_batch_is_left_out(job):
     """If only the batch is dropped, the step remains, and the other group's batch equals the intact one."""
-    run, recomputes = job.launch(keys=SKIP, bad_batch=10), job.name in RECOMPUTING
+    run, recomputes = job.launch(keys=SKIP, bad_batch=10), job.has_constant_batch
     action = "skipped" if recomputes else "dropped"
     assert run.status == 0 and [one[1:] for one in spikes(run)] == [(11, action), (23, action)], run
     assert ("steps_skipped" if recomputes else "spikes_dropped") in run.codes, run

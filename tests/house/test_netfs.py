@@ -69,7 +69,9 @@ def test_a_fork_has_the_mounts_of_its_parent_wherever_its_server_was_started(tmp
 
     def mounts_of_a_fork():
         command = [sys.executable, str(script)]
-        return forks.run(command, preload=("errno",), timeout=60, capture_output=True, text=True).stdout.strip()
+        return forks.run(
+            command, preload=("errno",), timeout=60, capture_output=True, text=True
+        ).stdout.strip()
 
     with netfs.serving(tmp_path / "shared"):
         assert mounts_of_a_fork() == os.readlink("/proc/thread-self/ns/mnt")
