@@ -105,7 +105,9 @@ def test_the_store_gets_only_the_port_and_every_run_has_a_token(monkeypatch):
     monkeypatch.setattr(alone, "_announce", lambda: None)
     with contextlib.ExitStack() as servers:
         monkeypatch.setattr(alone, "atexit", SimpleNamespace(register=servers.callback))
-        settings = alone.with_own_lighthouse(resolve(torchrun(1, 2), security=Security()))
+        settings = alone.with_own_lighthouse(
+            resolve(torchrun(1, 2) | {"MASTER_ADDR": "127.0.0.1"}, security=Security())
+        )
         assert settings.security == Security.resolve({})
         assert fetch_status(settings.lighthouse_address).jobs == []
     assert store.num_keys() == 3, "the count of Managers, and one key for each rank"

@@ -246,9 +246,9 @@ def test_a_donor_without_the_requested_transport_falls_back_to_http(
 
 @pytest.mark.parametrize("bug", [False, True])
 def test_a_silent_donor_delays_neither_the_result_nor_an_error(rig: Rig, bug: bool) -> None:
-    good, asked = rig.donor(), rig.calls(DonorConnection, "manifest")
+    good, asked = rig.donor(), rig.calls(DonorConnection, "open")
     rig.patch.setattr(module, "CHOICE_GRACE_S", 0)
-    rig.before(FetchWorker, "run", lambda _: until(lambda: len(asked) == 2))
+    rig.before(FetchWorker, "run", lambda _: until(lambda: len(asked) >= 2))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         donors = (good, f"127.0.0.1:{silent.getsockname()[1]}")
         if bug:

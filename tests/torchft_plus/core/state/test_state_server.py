@@ -378,7 +378,7 @@ def test_views_of_many_tensors_are_made_without_the_lock_that_training_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     registry, _ = big_registry(12, filled=True)
-    server = StateServer(registry, security=OPEN)
+    server = StateServer(registry)
     make, held = Bytes.between, []
 
     def between(self: Bytes, first: int, last: int) -> memoryview | torch.Tensor:
@@ -410,7 +410,7 @@ def test_withdraw_stops_serving_and_publish_resumes_it(donor: tuple[Replica, Sta
     assert _get(f"{url}/3-77?wait_ms=1")[0] == 503
     serve(server, head_at(4))
     joiner = make_replica(2)
-    apply(joiner.registry, fetch(joiner.registry, head_at(4), server.address))
+    apply(joiner.registry, fetch(joiner.registry, head_at(4), server.address, security=OPEN))
     assert joiner.registry.digest() == replica.registry.digest()
 
 
