@@ -85,7 +85,7 @@ def jobs(tmp_path, monkeypatch):
         torch.distributed.destroy_process_group()
 
 
-@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact"])
+@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact", "batch"])
 @pytest.mark.parametrize("start", [with_trainer, with_accelerate, with_lightning, with_fabric])
 def test_a_framework_follows_the_variables(start, keys, jobs, monkeypatch):
     for name, text in variables(keys).items():

@@ -51,7 +51,7 @@ VALUES = {
 OF_MANAGER = [field.name for field in fields(Options)]
 OF_LOADER = [field.name for field in fields(LoaderOptions)]
 _APART = ("exact_sums", "batch")
-TOGETHER = [[key for key in KEYS if key not in _APART], list(_APART)]
+TOGETHER = [[key for key in KEYS if key not in _APART], *([key] for key in _APART)]
 """All keys, in sets whose first values do not conflict."""
 
 

@@ -112,7 +112,7 @@ def test_the_manual_lists_the_variable_of_each_key():
 
 
 @pytest.mark.parametrize("rank", FRONT_ENDS, ids=lambda rank: rank.__name__)
-@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact"])
+@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact", "batch"])
 def test_the_flag_overrides_the_variable_and_that_the_file(keys, rank):
     def seen(*, file=None, variable=None, launch_env=None, flag=None):
         """Each source that is not None sets all keys to their first (0) or second (1) values."""
@@ -150,7 +150,7 @@ def test_a_flag_empties_a_list_that_a_variable_has_filled(rank, monkeypatch):
 
 
 @pytest.mark.parametrize("source", ["variable", "argument"])
-@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact"])
+@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact", "batch"])
 def test_a_script_trains_with_its_arguments_or_else_the_variables(keys, source, monkeypatch):
     export(monkeypatch, variables(keys, source == "argument") | {"NUM_REPLICA_GROUPS": "1"})
     given = {key: VALUES[key][0] for key in keys if source == "argument"}
@@ -231,7 +231,7 @@ RENDERING = ["slurm", "skypilot", "kubernetes --image i"]
 
 
 @pytest.mark.parametrize("command", ["check", *RENDERING])
-@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact"])
+@pytest.mark.parametrize("keys", TOGETHER, ids=["most", "exact", "batch"])
 def test_a_tool_names_the_variables_and_a_rendered_job_keeps_them(keys, command, monkeypatch, capsys):
     write(launch=SCRIPT)
     export(monkeypatch, variables(keys))
