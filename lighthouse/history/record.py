@@ -26,6 +26,7 @@ from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.stock_comparison import StockComparison
 from lighthouse.history.stragglers import slow_message
 from lighthouse.history.units import count_of, first_few
+from lighthouse.history.whole_batch import WholeBatch
 from lighthouse.history.workers import WorkerRecords
 
 _KEPT_STACKS = 5
@@ -129,8 +130,7 @@ class RunRecord:
         self.has_dropped_nonfinite = False
         """Whether a batch was lost because its gradients were not finite."""
         self.has_short_steps = False
-        self._parts_of_batch = 0
-        """The groups of the first step, unless the batch is constant. If a later step has more, this one was short."""
+        self._whole_batch = WholeBatch()
         self.unseen_events = 0
         self.skipped_samples = 0
         """The samples in the batches of absent groups, as far as their loaders know the size of a batch."""
@@ -265,6 +265,7 @@ class RunRecord:
                 self._count(event, "a line could not be written to the event logs", event.integer("lines"))
             case "scale" if set(event.texts("groups")) != self._wanted:  # A launcher repeats the event.
                 self._wanted = set(event.texts("groups"))
+                self._whole_batch.scale(len(self._wanted))
                 groups = count_of(len(self._wanted), "group")
                 self._count(event, f"the run was scaled to {groups} {event.text('reason')}")
             case "stacks":
@@ -464,8 +465,7 @@ class RunRecord:
         contributors = commit.integer("contributors")
         if "micro_batches" in commit.fields or self.unit.is_sync or not contributors:
             return
-        self._parts_of_batch = self._parts_of_batch or contributors
-        self.has_short_steps |= contributors != self._parts_of_batch
+        self.has_short_steps |= not self._whole_batch.agrees(commit.integer("step"), contributors)
 
     def _follow_survivors(self, event: Event) -> None:
         """Count the steps that survivors computed but could not commit. A survivor has contributed and not failed

@@ -192,3 +192,18 @@ def test_data_that_no_group_reads_gives_status_9_unless_the_batch_is_elastic(acc
     history = history_of(run, event("own_share", loader="a stream", groups=2), commit(1), accepted=accepted)
     summary = history.summary(FINISHED)
     assert (summary.exit_code, [one.code for one in summary.coded_reservations]) == (status, ["data_unread"])
+
+
+@pytest.mark.parametrize(
+    ("later", "is_short"),
+    [
+        ([commit(2, 2), commit(3, 3), commit(4, 4), commit(3, 3), commit(5, 4)], False),
+        ([commit(2, 1)], True),
+        ([commit(2, 4), commit(3, 3)], True),
+        ([commit(2, 4), event("scale", "launcher", groups=["a"]), commit(3, 4), commit(4, 1)], False),
+    ],
+    ids=["groups join", "one dies meanwhile", "one dies afterwards", "groups leave again"],
+)
+def test_scaling_makes_no_step_short(later, is_short):
+    history = history_of(commit(1, 2), event("scale", "launcher", groups=list("abcd")), *later)
+    assert history.record.has_short_steps == is_short
