@@ -189,7 +189,7 @@ def test_the_end_of_the_data_ends_the_run_with_its_own_status(job, monkeypatch, 
 @pytest.mark.variants(ci=2)
 @pytest.mark.parametrize(
     ("flags", "window"),
-    [(saving(1000), 1), (f"{saving(1000)} {DILOCO}", 2), ("", 0)],
+    [(saving(1000), 1), (f"{saving(1000)} {DILOCO}", 2), ("--checkpointer=false", 0)],
     ids=["steps", "diloco", "no disk"],
 )
 def test_the_last_group_to_leave_saves_its_last_commit(job, flags, window):
