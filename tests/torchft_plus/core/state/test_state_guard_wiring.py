@@ -59,7 +59,10 @@ def test_a_joiner_refuses_a_donor_that_does_not_prove_the_token() -> None:
 
 
 def test_a_damaged_manifest_is_refused() -> None:
-    with answering(response(b'{"lr": 2}', b'{"lr": 1}')) as address, connection_to(address) as connection:
+    with (
+        answering(response(b'{"lr": 2}', b'{"lr": 1}')) as address,
+        connection_to(address, Security()) as connection,
+    ):
         connection.open()
         with pytest.raises(ProtocolError, match="checksum"):
             connection.manifest(0)
@@ -75,7 +78,7 @@ def test_an_oversized_response_is_refused_before_it_is_read() -> None:
 
 
 def test_a_range_of_another_length_is_refused() -> None:
-    with answering(response(bytes(8))) as address, connection_to(address) as connection:
+    with answering(response(bytes(8))) as address, connection_to(address, Security()) as connection:
         connection.open()
         connection.ask(0, 64, [])
         with pytest.raises(ProtocolError, match="were requested"):
