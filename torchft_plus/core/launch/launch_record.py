@@ -116,8 +116,10 @@ def for_own_agent(path: Path, arguments: Sequence[str], folder: Path) -> RunFile
     record = reading.result() if ends_within(reading, _RECORD_S) else None
     if record is None or record.text is None:
         return None
-    run = RunFile.read(path, parse_overrides(arguments), environment=os.environ, text=record.text)
-    return run if run.launch.cluster.traits.user_starts_agents else None
+    overrides = parse_overrides(arguments)
+    if not RunFile.read(path, overrides, text=record.text).launch.cluster.traits.user_starts_agents:
+        return None
+    return RunFile.read(path, overrides, environment=os.environ, text=record.text)
 
 
 def program_digest(run: RunFile) -> str:

@@ -156,9 +156,11 @@ def launch(
     return conduct(arguments).exit_code
 
 
-def load_for_launch(path: Path, arguments: Sequence[str]) -> RunFile:
-    """Read a run with this process's variables, and require a [launch] table. Raises ConfigError."""
-    run_file = RunFile.load(path, arguments, os.environ)
+def load_for_launch(
+    path: Path, arguments: Sequence[str], environment: Mapping[str, str] = os.environ
+) -> RunFile:
+    """Read a run with the variables of ``environment``, and require a [launch] table. Raises ConfigError."""
+    run_file = RunFile.load(path, arguments, environment)
     if not run_file.has_launch:
         raise ConfigError(f"{path} has no [launch] table: it says how many replica groups to start.")
     return run_file

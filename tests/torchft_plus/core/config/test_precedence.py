@@ -265,6 +265,28 @@ def test_a_command_addresses_the_job_of_the_variable_unless_it_has_a_flag_or_a_f
     assert [parser.read([*place, *operands]).job_id for place in places] == ["17", "17", "given", ""]
 
 
+@pytest.mark.parametrize(
+    ("launch", "expected"),
+    [
+        ("backend = 'slurm'", ("a", 60_000)),
+        ("backend = 'agents'\nfolder = 'f'\nbind = '127.0.0.1:1'", ("17", 70_000)),
+    ],
+)
+def test_an_agent_follows_its_hosts_variables_only_if_the_user_has_started_it(launch, expected, monkeypatch):
+    write("job_id = 'a'", f"{SCRIPT}\n{launch}")
+    export(monkeypatch, variables(["job_id", "timeout_ms"]))
+    seen = {}
+
+    def serve(run, folder, host, launcher, environment):
+        seen.update(script_rank(started(run, environment)))
+        return 0
+
+    monkeypatch.setattr("torchft_plus.core.launch.host.main.serve", serve)
+    monkeypatch.setattr("logging.basicConfig", lambda **_: None)
+    assert main(["agent", str(FILE), "--host=host-0-0", f"--launcher={ADDRESS}", "--folder=f"]) == 0
+    assert (seen["job_id"], seen["timeout_ms"]) == expected
+
+
 def test_a_password_in_a_variable_arrives_without_a_command_line_or_a_message(monkeypatch):
     write(launch=SCRIPT)
     monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", url := "sftp://me:hunter2@store/saves")

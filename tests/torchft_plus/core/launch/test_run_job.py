@@ -66,7 +66,7 @@ def test_a_refused_run_frees_its_port(monkeypatch):
     [
         ({"file": "absent.toml"}, ConfigError, "absent.toml"),
         ({"overrides": ["--launch.replicas=many"]}, ConfigError, "launch.replicas"),
-        ({"overrides": ["--replicas=2"]}, ConfigError, "--section.key"),
+        ({"overrides": ["--replicas=2"]}, ConfigError, "did you mean --launch.replicas"),
         ({"overrides": "--launch.replicas=2"}, TypeError, "a list of strings"),
         ({"overrides": {"launch.replicas": 2}}, TypeError, "a list of strings"),
         ({"overrides": ["--launch.replicas", 2]}, TypeError, "a list of strings"),
