@@ -27,7 +27,7 @@ from lighthouse.common.deadlines import IDLE_LEASE_TERM_S, LEASE_TERM_S
 from lighthouse.common.event_schema import StoreState
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
-from lighthouse.common.security import Security
+from lighthouse.common.security import INSECURE_VARIABLE, Security
 from lighthouse.common.timeouts import DEFAULT_TIMEOUT_MS, Timeouts
 from lighthouse.common.unauthenticated import raise_descriptor_limit
 from lighthouse.core.interface import CoreConfig
@@ -109,7 +109,7 @@ def make_parser() -> Parser:
     parser.add_argument(
         "--insecure",
         action="store_true",
-        default=os.environ.get(f"{PREFIX}INSECURE") == "1",
+        default=os.environ.get(INSECURE_VARIABLE) == "1",
         help="require no token, as torchft's managers need: anyone who can reach the port can take over the run",
     )
     # For the launcher, which knows that no other Lighthouse serves its run, and that restarts this one without the store.

@@ -28,6 +28,7 @@ from lighthouse.common.user_state import NoUserToken, user_token
 logger = logging.getLogger(__name__)
 
 TOKEN_VARIABLE = "TORCHFT_PLUS_TOKEN"
+INSECURE_VARIABLE = "TORCHFT_LIGHTHOUSE_INSECURE"
 VARIABLES = {
     "token_file": "TORCHFT_PLUS_TOKEN_FILE",
     "tls_cert": "TORCHFT_PLUS_TLS_CERT",
@@ -175,8 +176,8 @@ def with_token(security: Security | None) -> Security:
 
 
 def without_security(environment: Mapping[str, str]) -> dict[str, str]:
-    """``environment`` without any variable that a ``Security`` is read from."""
-    names = {TOKEN_VARIABLE, *VARIABLES.values()}
+    """``environment`` without any variable that a ``Security`` is read from, or that turns a Lighthouse's token off."""
+    names = {TOKEN_VARIABLE, INSECURE_VARIABLE, *VARIABLES.values()}
     return {name: value for name, value in environment.items() if name not in names}
 
 

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import fcntl
+import logging
 import os
 import secrets
 import stat
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 
+from lighthouse.common import ownership
+
+logger = logging.getLogger(__name__)
+
 _OF_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _MOST_BYTES = 1024
+_LOCK_TRIES = 200
+_LOCK_PAUSE_S = 0.05
 
 
 class NoUserToken(ValueError):
-    """The user's token cannot be stored, or its file cannot be trusted."""
+    """The user's token cannot be stored."""
 
 
 def state_folder() -> Path:
@@ -31,10 +41,11 @@ def state_folder() -> Path:
 def user_token() -> tuple[Path, str]:
     """Return the file with the user's token, and its text. The first process that asks creates it.
 
-    It is in the ``state_folder``. A container may have no home, or a read-only one, and then it is among the temporary files.
+    It is in the ``state_folder``. In a container, the home may be missing, read-only or another user's, and then it is
+    among the temporary files.
 
     Raises:
-        NoUserToken: neither place can hold it, or another user owns the file or has access to it.
+        NoUserToken: neither place can hold it.
     """
     places: list[Callable[[], Path]] = [
         lambda: state_folder() / "token",
@@ -45,17 +56,20 @@ def user_token() -> tuple[Path, str]:
     for place in places:
         try:
             path = place()
-            try:
-                path.lstat()
-            except FileNotFoundError:
-                _create(path)
+            return path, _read_or_create(path)
         except OSError as error:
             failures.append(str(error))
-        else:
-            return path, _read(path)
     raise NoUserToken(
         f"this user's token cannot be stored ({'; '.join(failures)}): set XDG_STATE_HOME to a folder of your own"
     )
+
+
+def _read_or_create(path: Path) -> str:
+    try:
+        return _read(path)
+    except FileNotFoundError:
+        _create(path)
+        return _read(path)
 
 
 def _create(path: Path) -> None:
@@ -75,17 +89,33 @@ def _create(path: Path) -> None:
 
 
 def _read(path: Path) -> str:
-    """Check the open file and not its name, which another user may swap in a shared folder."""
-    advice = "remove it while no run uses it, so that a new one is made"
-    try:
-        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            if not _is_private(os.fstat(file.fileno())):
-                raise NoUserToken(
-                    f"the token in {path} belongs to another user, or is open to others: {advice}"
-                )
+    """Return the token. A file that others could read is removed, and is then missing. Raises OSError."""
+    # The open file is checked and not its name, which another user may swap in a shared folder.
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        status = os.fstat(file.fileno())
+        if _is_private(status):
             return file.read(_MOST_BYTES).decode(errors="replace").strip()
-    except OSError as error:
-        raise NoUserToken(f"the token in {path} cannot be read ({error.strerror}): {advice}") from error
+    if status.st_uid != os.geteuid() or not stat.S_ISREG(status.st_mode):
+        raise PermissionError(errno.EPERM, "it is not a file of this user", str(path))
+    _remove_exposed(path)
+    raise FileNotFoundError(errno.ENOENT, "it was open to other users", str(path))
+
+
+def _remove_exposed(path: Path) -> None:
+    """The lock keeps a slower process from removing the successor, which others may already use."""
+    with open(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        # Another user could hold the lock for ever, so a process that does not get it waits only briefly.
+        for _ in range(_LOCK_TRIES):
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            time.sleep(_LOCK_PAUSE_S)
+        else:
+            raise PermissionError(errno.EPERM, "it is open to other users, and locked", str(path))
+        status = os.fstat(file.fileno())
+        if not _is_private(status) and os.path.samestat(status, path.lstat()):
+            logger.warning("%s was open to other users, so it gets a new token", path)
+            ownership.remove_own(path, within=path.parent)
 
 
 def _is_private(status: os.stat_result) -> bool:

@@ -41,7 +41,9 @@ def test_the_environment_takes_precedence_over_the_security_table(tmp_path: Path
     assert Security.resolve(security.environment()) == security, "children get the same"
     assert Security.resolve({"TORCHFT_PLUS_TOKEN": OTHER_TOKEN}, table).token == OTHER_TOKEN
     assert Security.resolve({}) == Security(user_token()[1])
-    assert without_security(security.environment() | {"A": "b"}) == {"A": "b"}
+    assert without_security(security.environment() | {"A": "b", "TORCHFT_LIGHTHOUSE_INSECURE": "1"}) == {
+        "A": "b"
+    }
     assert TOKEN not in repr(security)
 
 

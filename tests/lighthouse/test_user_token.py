@@ -49,26 +49,44 @@ def test_processes_that_start_at_once_get_one_token(file: Path, monkeypatch: pyt
     assert os.listdir(file.parent) == ["token"]
 
 
-@pytest.mark.parametrize("fault", ["group", "others", "owner", "link", "pipe", "empty"])
-def test_a_file_that_cannot_be_trusted_is_refused(
-    fault: str, file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("mode", [0o640, 0o602])
+def test_processes_agree_on_a_new_token_if_others_had_access(mode: int, file: Path) -> None:
+    exposed = Security.resolve({}).token
+    file.chmod(mode)
+    with ThreadPoolExecutor(8) as pool:
+        (token,) = {security.token for security in pool.map(Security.resolve, [{}] * 8)}
+    assert token == file.read_text().strip() != exposed
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("fault", ["link", "pipe"])
+def test_only_a_plain_file_is_used(fault: str, file: Path, tmp_path: Path) -> None:
+    earlier = Security.resolve({}).token
+    elsewhere = file.rename(file.with_name("elsewhere"))
+    if fault == "link":
+        file.symlink_to(elsewhere)
+    else:
+        os.mkfifo(file, 0o600)
     token = Security.resolve({}).token
-    match fault:
-        case "group" | "others":
-            file.chmod(0o640 if fault == "group" else 0o602)
-        case "owner":
-            monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-        case "link":
-            file.symlink_to(file.rename(file.with_name("elsewhere")))
-        case "pipe":
-            file.unlink()
-            os.mkfifo(file, 0o600)
-        case _:
-            file.write_text("")
-    with pytest.raises(SecurityError, match="remove it") as refusal:
+    (stored,) = (tmp_path / "tmp").iterdir()
+    assert token == stored.read_text().strip() != earlier
+
+
+def test_the_file_of_another_user_is_neither_used_nor_changed(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    theirs = Security.resolve({}).token
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)  # No new file is this user's either.
+    with pytest.raises(SecurityError, match=f"not a file of this user: '{file}'"):
         Security.resolve({})
-    assert str(file) in str(refusal.value) and token not in str(refusal.value)
+    assert file.read_text().strip() == theirs
+
+
+def test_an_empty_file_does_not_turn_the_token_off(file: Path) -> None:
+    Security.resolve({})
+    file.write_text("")
+    with pytest.raises(SecurityError, match="remove it"):
+        Security.resolve({})
 
 
 @pytest.mark.parametrize("home", ["none", "unwritable", "open to all"])

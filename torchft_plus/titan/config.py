@@ -147,7 +147,7 @@ def read(
     if table.enable:
         config = replace(
             config,
-            security=Security() if elsewhere else run.security.resolve(environment),
+            security=Security() if elsewhere else run.security.given(environment),
             notes=notes,
         )
     if (function := line.function or run.training.get("run")) is not None:

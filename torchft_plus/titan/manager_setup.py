@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from lighthouse.common.security import SecurityError, with_token
 from torchft_plus.core.communicators.backends import backend, prepare
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.device.environment import has_gpu_driver
@@ -111,6 +112,10 @@ def peers_hold_state(config: TitanConfig) -> bool:
     """Return whether the Lighthouse knows another connected group that holds the state of a committed step."""
     from torchft_plus.core.manager.job.resuming import loading
 
+    try:
+        security = with_token(config.security)
+    except SecurityError as error:
+        raise ConfigError(f"{error}.") from error
     return loading.peers_hold_state(
-        config.lighthouse, config.fault_tolerance.job_id, config.replica_name, config.security
+        config.lighthouse, config.fault_tolerance.job_id, config.replica_name, security
     )

@@ -6,6 +6,7 @@ import itertools
 import logging
 import multiprocessing
 import os
+import secrets
 import socket
 import sys
 import time
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 
 from lighthouse.common.addresses import NAME_RULE, candidates, is_name, parse_address, route_to
 from lighthouse.common.deadlines import START_S
-from lighthouse.common.security import Security, SecurityError, with_token
+from lighthouse.common.security import Security, SecurityError, given_security, with_token
 from lighthouse.common.timeouts import Timeouts
 from torchft_plus.core.communicators.bind import numeric
 from torchft_plus.core.config.autosave_location import expand_autosave
@@ -154,7 +155,8 @@ class Settings(Options):
         if min_replica_size < 1:
             raise SettingsError(f"min_replica_size is {min_replica_size}: it must be at least 1")
         try:
-            security = Security.resolve(env) if security is None else with_token(security)
+            given = given_security(env) if security is None else security
+            security = _with_token(given, is_only_process=not lighthouse_address and world_size == 1)
         except SecurityError as error:
             raise SettingsError(str(error)) from error
         given_bind = bind_host or env.get("TORCHFT_PLUS_BIND")
@@ -204,6 +206,16 @@ def _torch_world() -> _World | None:
     if dist is None or not dist.is_available() or not dist.is_initialized():
         return None
     return _World(dist.get_rank(), dist.get_world_size())
+
+
+def _with_token(given: Security, is_only_process: bool) -> Security:
+    """Like ``with_token``, but a run of one process has nobody to share a token with, and so needs no file."""
+    try:
+        return with_token(given)
+    except SecurityError:
+        if not is_only_process:
+            raise
+        return replace(given, token=secrets.token_hex(32))
 
 
 def _why_not_alone(env: Mapping[str, str], world_size: int, arguments: Mapping[str, object]) -> str:

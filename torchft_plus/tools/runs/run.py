@@ -25,7 +25,7 @@ from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.deadlines import HUNG_WRITE_S, LOG_CLOSE_S
 from lighthouse.common.io_queue import flush_all
 from lighthouse.common.log_file import LIMIT_VARIABLE
-from lighthouse.common.security import Security, without_security
+from lighthouse.common.security import TOKEN_VARIABLE, Security, without_security
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.summary_text import summary_lines
 from lighthouse.tools import TOKEN_FILE
@@ -123,8 +123,14 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
     path = folder / TOKEN_FILE
     if run.launch.cluster.adopt and strict_paths.exists(path):
         return replace(run.security, token_file=escape(str(path))).resolve(environment)
+    is_on_open_mount = open_mounts.is_on_open_mount(folder)
+    if run.launch.cluster.adopt and is_on_open_mount:  # A successor on another host may have another home.
+        raise ConfigError(
+            f"the mount of launch.folder {folder} would show the run's token to every user: set {TOKEN_VARIABLE}"
+            " (openssl rand -hex 32), or name a folder on another mount."
+        )
     # Agents that the user starts cannot be handed a new token, and an open mount would show it to everyone.
-    if run.launch.cluster.traits.user_starts_agents or open_mounts.is_on_open_mount(folder):
+    if run.launch.cluster.traits.user_starts_agents or is_on_open_mount:
         return run.security.resolve(environment)
     security = replace(security, token=secrets.token_hex(32))
     try:

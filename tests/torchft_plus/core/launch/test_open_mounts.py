@@ -29,4 +29,9 @@ def test_the_folder_is_accepted_but_gets_no_token(tmp_path, monkeypatch):
     assert os.listdir(folder) == ["events"]
     with_agents = RunFile.load(file, ["--launch.backend=agents", "--launch.bind=127.0.0.1:1"])
     assert make_security(with_agents, tmp_path, {}) == Security.resolve({}), "as the agents find it"
+    adopting = RunFile.load(
+        file, ["--launch.backend=agents", "--launch.bind=127.0.0.1:1", "--launch.adopt=true"]
+    )
+    with pytest.raises(ConfigError, match="set TORCHFT_PLUS_TOKEN"):
+        make_security(adopting, folder, {})
     assert make_security(with_agents, folder, {"TORCHFT_PLUS_TOKEN": "x" * 32}).token == "x" * 32

@@ -114,6 +114,14 @@ def test_the_store_gets_only_the_port_and_every_run_has_a_token(monkeypatch):
     assert store.get("torchft_plus/alone//1/0").decode() == settings.lighthouse_address.rpartition(":")[2]
 
 
+def test_only_a_lone_process_runs_with_nowhere_to_store_a_token(monkeypatch):
+    for name in ("XDG_STATE_HOME", "TMPDIR"):
+        monkeypatch.setenv(name, str(SCRIPT))
+    assert len({"", resolve({}).security.token, resolve({}).security.token}) == 3
+    with pytest.raises(SettingsError, match="TORCHFT_PLUS_TOKEN"):
+        resolve(torchrun(1, 2))
+
+
 def run(folder, *words, **variables):
     command = [sys.executable, *map(str, words)]
     return forks.Popen(command, cwd=folder, env=ENVIRONMENT | variables, stderr=subprocess.PIPE, text=True)
