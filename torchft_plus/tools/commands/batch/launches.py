@@ -18,7 +18,7 @@ from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.command_line import PROGRAM
-from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config import ConfigError, RunFile, secret_arguments
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.launch import launch_record
@@ -79,7 +79,7 @@ class Launches:
 
     Args:
         options: The result of ``common_parser``.
-        run: The run file and its overrides.
+        run: The run file, and its overrides other than the secret ones, which are in the environment.
         is_replaceable: Whether the script starts this program again if it dies. Its child then dies with it.
     """
 
@@ -137,6 +137,12 @@ class Launches:
             time.sleep(_POLL_S)
         return status if status >= 0 else 128 - status
 
+    def load(self) -> RunFile:
+        """Read the run as a child does, and leave the secret overrides in the environment for them. Raises ConfigError."""
+        file, *overrides = self._arguments
+        secret = secret_arguments.decoded(os.environ.get(secret_arguments.VARIABLE, ""))
+        return RunFile.load(Path(file), [*secret, *overrides], os.environ)
+
     def check(self, python: Sequence[str], *overrides: str) -> int:
         """Check the run with the command ``python``, unless the user has declined that. Return the status."""
         if not self._options.check:
@@ -173,7 +179,7 @@ class Launches:
         with contextlib.suppress(OSError, ValueError, KeyError, ConfigError):
             is_fresh = summary.stat().st_mtime >= since_s
             # A rehearsal's status is not that of its run.
-            if is_fresh and not RunFile.load(Path(self._run[0]), self._run[1:]).launch.rehearse:
+            if is_fresh and not self.load().launch.rehearse:
                 status = json.loads(summary.read_bytes())["exit_code"]
                 self._used.append(summary.parent)
                 return status

@@ -10,12 +10,11 @@ import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from lighthouse.common import strict_paths
 from lighthouse.common.command_line import BAD_USE, FAILED, GOOD
 from lighthouse.common.exit_status import TRY_AGAIN
-from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, without_job
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.tools.commands.batch import decisions
@@ -33,7 +32,6 @@ class _BatchJob:
         self._options = options
         self._restarts = restarts
         self._request = request
-        self._run = run
         self._own_node = os.environ.get("SLURMD_NODENAME", "")
         self._launches = Launches(options, run)
         self._hosts = HostsJob(options.name, options.job, options.grace_s)
@@ -162,8 +160,7 @@ class _BatchJob:
         """Check the run where its trainer is installed, unless the groups are training already."""
         if not self._options.check or strict_paths.exists(self._launches.folder / job.id):
             return GOOD
-        run = RunFile.load(Path(self._run[0]), [*self._run[1:], "--launch.backend=slurm"])
-        cluster = for_launcher(run, os.environ).launch.cluster
+        cluster = for_launcher(self._launches.load(), os.environ).launch.cluster
         if not cluster.host_python:
             return GOOD
         python = ["srun", f"--jobid={job.id}", *STEP_OPTIONS, *cluster.srun_options, cluster.host_python]

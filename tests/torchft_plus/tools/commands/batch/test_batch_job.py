@@ -10,9 +10,9 @@ from signal import SIGTERM, SIGUSR1
 
 import pytest
 
-from torchft_plus.core.config import ConfigError
+from torchft_plus.core.config import ConfigError, secret_arguments
 from torchft_plus.core.config.paths import Expander, for_shell, if_path_for_shell
-from torchft_plus.tools.commands.batch import decisions, hosts_job, one_job
+from torchft_plus.tools.commands.batch import decisions, hosts_job, one_job, two_jobs
 from torchft_plus.tools.commands.batch.decisions import Job, Next, Start
 from torchft_plus.tools.commands.batch.launches import Launches
 
@@ -110,6 +110,38 @@ def test_a_job_without_a_usable_quorum_is_requeued_but_not_for_ever(status, retr
         (nodes / "nodes").touch()
         one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={nodes}", "--name=7", "--"])
     assert [nodes for nodes in folders if (nodes / "retry").exists()] == folders[:retries]
+
+
+@pytest.fixture
+def secret_run(tmp_path, monkeypatch):
+    """The options and the words of a batch script whose run is only valid with its secret overrides."""
+    workers = '--launch.workers=[{name = "judge", command = ["true"], env = {KEY = "k"}}]'
+    secret = secret_arguments.encoded([f"--launch.env.OUT={tmp_path}", workers])
+    monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7", secret_arguments.VARIABLE: secret})
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    (tmp_path / "run.toml").write_text(
+        '[fault_tolerance]\nenable = true\nautosave = "$OUT/saves"\n'
+        '[launch]\nreplicas = 2\ncommand = ["python", "train.py"]\nhost_python = "/opt/python"\n'
+        '[[chaos]]\nevery_s = 1\nkill = "judge_0"\n'
+    )
+    options = argparse.Namespace(folder=str(tmp_path), check=True, name="run", job="7", grace_s=60)
+    return options, [str(tmp_path / "run.toml")]
+
+
+def test_the_check_on_a_granted_node_has_the_secret_overrides(secret_run, tmp_path, monkeypatch):
+    options, words = secret_run
+    calls = []
+    monkeypatch.setattr(Launches, "call", lambda _, words: calls.append((words, dict(os.environ))) or 0)
+    assert two_jobs._BatchJob(options, 0, [], words)._check_on_host(JOB) == 0
+    ((command, environment),) = calls
+    assert "/opt/python" in command and "launch.env" not in str(command)
+    assert f"--launch.env.OUT={tmp_path}" in environment[secret_arguments.VARIABLE]
+
+
+def test_a_second_step_finds_the_status_of_a_run_with_secret_overrides(secret_run, tmp_path):
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/summary.json").write_text('{"exit_code": 5}')
+    assert Launches(*secret_run).verdict("7", 0) == 5
 
 
 def test_a_script_that_does_not_mark_the_launchers_step_is_refused(tmp_path, monkeypatch, capsys):
