@@ -109,6 +109,23 @@ def test_a_worker_gets_its_arguments_as_written_and_no_access_to_the_runs_token(
     assert not load(tmp_path, pool, "--launch.workers", "[]").launch.workers
 
 
+@pytest.mark.parametrize(
+    ("text", "base", "expected"),
+    [
+        (POOL, {}, ["lo", "lo"]),
+        (POOL, {"GLOO_SOCKET_IFNAME": "eth0"}, ["eth0", "lo"]),
+        (f'{POOL}env = {{ NCCL_SOCKET_IFNAME = "ib0" }}', {}, ["lo", "ib0"]),
+        (f'{POOL}env = {{ TORCHFT_PLUS_BIND = "eth0" }}', {}, [None, None]),
+        (f'backend = "agents"\n{POOL}', {}, [None, None]),
+    ],
+)
+def test_a_worker_of_a_local_run_stays_on_loopback(
+    tmp_path: Path, text: str, base: dict, expected: list
+) -> None:
+    _, environment = process_of(load(tmp_path, text), "a", 0, **base)
+    assert [environment.get(f"{library}_SOCKET_IFNAME") for library in ("GLOO", "NCCL")] == expected
+
+
 class Hosts:
     """A launcher's ``Workers`` with hosts that only record what they run. A second one in a folder adopts the first's run."""
 

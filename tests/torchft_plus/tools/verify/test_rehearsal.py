@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support import forks
+from support import forks, own_processes
 
 from lighthouse.common import exit_status
 from lighthouse.common.reservations import Code, Reservation, warning_fields
@@ -20,7 +20,7 @@ from torchft_plus.core.manager.injected import faults
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.protocol.proof_gate import RESERVATIONS
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
-from torchft_plus.tools.verify.rehearsal import one_job
+from torchft_plus.tools.verify.rehearsal import one_job, session
 from torchft_plus.tools.verify.rehearsal.measurements import Span
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
 from torchft_plus.tools.verify.rehearsal.stages import Stage, Stages, StockWatch
@@ -553,3 +553,21 @@ def test_a_rehearsal_leaves_the_saves_of_a_stopped_run_alone(tmp_path):
     done = launch("verify", "--rehearse")
     assert done.returncode == 5 and "continue an earlier run" in done.stdout, done.stdout
     assert before and saves() == before
+
+
+@pytest.mark.parametrize(
+    ("bind", "host"),
+    [
+        ("", "127.0.0.1"),
+        ("127.0.0.1:0", "127.0.0.1"),
+        ("127.0.0.2:0", "127.0.0.2"),
+        ("0.0.0.0:0", "127.0.0.1"),
+    ],
+)
+def test_the_store_of_a_local_rehearsal_listens_only_where_its_ranks_look(bind, host, tmp_path, monkeypatch):
+    monkeypatch.setattr(session, "supervise", lambda *_, **__: None)
+    run = RunFile.load(NO_FILE, ['--launch.command=["python", "train.py"]', f"--lighthouse.bind={bind}"])
+    stock = session._StockJob(run, tmp_path)
+    before = own_processes.listeners(os.getpid())
+    stock.start({}, 60)
+    assert own_processes.listeners(os.getpid()) - before == {("tcp", (host, stock._store.port))}

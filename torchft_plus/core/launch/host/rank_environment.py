@@ -117,9 +117,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
             defaults |= ON_ONE_MACHINE
     if run.launch.is_local:
         defaults[loopback_store.VARIABLE] = "1"
-    if _stays_on_loopback(run, {**base, **run.launch.env}):
-        # These libraries would listen at the address of the host's name, or on its first network.
-        defaults |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+    defaults |= loopback_defaults(run, {**base, **run.launch.env})
     if run.launch.rehearse or any(entry.action not in SIGNALS for entry in run.chaos):
         defaults[fault_orders.VARIABLE] = "1"
     sizes = {
@@ -148,11 +146,14 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
     }
 
 
-def _stays_on_loopback(run: RunFile, environment: Mapping[str, str]) -> bool:
-    """Return whether all groups are on this machine. Those of other machines may join a Lighthouse that they can reach."""
+def loopback_defaults(run: RunFile, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return what keeps gloo and NCCL on loopback, unless groups of other machines can reach the Lighthouse and join."""
     lighthouse = run.fault_tolerance.lighthouse or run.lighthouse.bind
     is_private = not lighthouse or lighthouse.startswith(("127.", "localhost:"))
-    return run.launch.is_local and is_private and not environment.get(BIND_VARIABLE)
+    if not (run.launch.is_local and is_private) or environment.get(BIND_VARIABLE):
+        return {}
+    # These libraries would listen at the address of the host's name, or on its first network.
+    return {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
 
 
 def patching_path(environment: Mapping[str, str]) -> dict[str, str]:

@@ -8,7 +8,7 @@ from lighthouse.common.security import without_security
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
 from torchft_plus.core.device.environment import VISIBLE, slice_devices
-from torchft_plus.core.launch.host.rank_environment import with_own_python
+from torchft_plus.core.launch.host.rank_environment import loopback_defaults, with_own_python
 from torchft_plus.pb import host_pb2 as pb
 
 
@@ -37,6 +37,7 @@ def worker_process(
         # HIP reads an empty list as no restriction.
         environment |= dict.fromkeys(VISIBLE[:2], "-1")
     return with_own_python(pool.command), {
+        **loopback_defaults(run, environment),
         **environment,
         **run.settings_variables,
         **run.security.resolve(base).read_only().environment(),

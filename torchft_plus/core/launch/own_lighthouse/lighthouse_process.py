@@ -25,6 +25,12 @@ _LONGEST_BACKOFF_S = 5.0
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
+def local_host(bind: str) -> str:
+    """Return the host at which this machine's processes reach a Lighthouse that listens at ``bind``."""
+    host = parse_address(bind)[0]
+    return _WILDCARDS.get(host, host)
+
+
 def quorum_arguments(run: RunFile) -> list[str]:
     """Return the Lighthouse flags that follow from the run file, wherever the Lighthouse runs."""
     table = run.lighthouse
@@ -127,8 +133,7 @@ class LighthouseProcess:
         if event.kind != "listening":
             return
         self.trouble = ""
-        host, port = parse_address(self._bind)
-        self.address = join_address(_WILDCARDS.get(host, host), port)
+        self.address = join_address(local_host(self._bind), parse_address(self._bind)[1])
         self.listens_at = self._bind
         self._delay_s = _FIRST_BACKOFF_S
 

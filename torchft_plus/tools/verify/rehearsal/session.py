@@ -19,6 +19,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch.compared.results import Results
 from torchft_plus.core.launch.host.rank_environment import rank_command
+from torchft_plus.core.launch.own_lighthouse.lighthouse_process import local_host
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
 from torchft_plus.core.manager.control.communicator_builder import serve_store
@@ -107,14 +108,10 @@ class _StockJob:
 
     def start(self, environment: Mapping[str, str], limit_s: float) -> None:
         """Run the same ranks as one job without fault tolerance."""
-        # The ranks look for the store at the address of the stock job's Lighthouse.
-        if self._run.launch.is_local and not self._run.lighthouse.bind:
-            self._store, _ = serve_store("127.0.0.1", round(1000 * START_S))
-        else:
-            self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        self._recorder_settings = replace(self._recorder_settings, port=self._store.port)
         log = self._folder / "console.log"
         try:
+            self._store = _store_for(self._run)
+            self._recorder_settings = replace(self._recorder_settings, port=self._store.port)
             stock = _as_one_job(self._run, self._folder, self._recorder_settings)
             self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
             with log.open("w", errors="replace") as file:
@@ -178,6 +175,13 @@ class _StockJob:
         text = self._store.get(NOTES).decode() if self._store.check([NOTES]) else ""
         self._store.delete_key(NOTES)
         return read_notes(text)
+
+
+def _store_for(run: RunFile) -> TCPStore:
+    """Serve a store where the ranks look for it: at the host of the stock job's Lighthouse. Raises OSError."""
+    if not run.launch.is_local:
+        return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    return serve_store(local_host(run.lighthouse.bind or "127.0.0.1:0"), round(1000 * START_S))[0]
 
 
 def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings) -> RunFile:
