@@ -5,7 +5,7 @@ The batch script starts ``commands.batch.node`` in a job step on each node, and 
     nodes               "NodeName=NODE NodeAddr=ADDRESS" for each node. The last line of a node counts.
     lost                "NODE|REASON" for each node that SLURM has taken from the job. The last line of a node counts.
     wanted              the launcher appends a node's name to ask the script for a new step there
-    NODE.order          the launcher's last ``Order`` to start an agent
+    NODE.order          the launcher's last ``Order`` to start an agent. It has the token and the secret overrides.
     NODE.taken          the ID of the last order that the node's step has read
     NODE.exits          a line for each agent that has failed
     agent-NODE.0.log    the output of the node's steps, and what SLURM says when it ends one
@@ -85,6 +85,13 @@ def read_addresses(folder: Path) -> dict[str, str]:
     return dict(
         re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", (folder / "nodes").read_text(), re.MULTILINE)
     )
+
+
+def remove_orders(folder: Path) -> None:
+    """Remove the orders, which hold secrets, once no launcher follows in this job. One that stays is still private."""
+    with contextlib.suppress(OSError):
+        for path in strict_paths.glob(folder, "*.order"):
+            ownership.remove_own(path, within=folder)
 
 
 def order_pause_s(node_count: int) -> float:
@@ -171,7 +178,7 @@ class SlurmNodesBackend(Backend):
         order = Order(uuid.uuid4().hex, command.words(host, shared_folder=True)[1:], changes, str(log))
         self._awaited.add(host)
         try:
-            ownership.write_own(self._folder / f"{host}.order", json.dumps(asdict(order)))
+            ownership.write_own(self._folder / f"{host}.order", json.dumps(asdict(order)), private=True)
         except OSError as error:
             logger.warning("The launcher cannot start the agent of %s, and keeps trying: %s.", host, error)
             return

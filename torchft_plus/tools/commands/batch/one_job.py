@@ -18,7 +18,7 @@ from pathlib import Path
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.deadlines import START_S
 from lighthouse.common.exit_status import TRY_AGAIN
-from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE
+from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE, remove_orders
 from torchft_plus.core.launch.host import prctl
 from torchft_plus.tools.commands.batch import decisions
 from torchft_plus.tools.commands.batch.decisions import Start
@@ -114,6 +114,7 @@ def main(words: list[str]) -> None:
         prctl.show_as(_PROCESS_NAME, sys.orig_argv)  # From now on the script's signals are safe.
         announce_step()
         status = _launch(launches, nodes, options.name)
+        remove_orders(nodes)
         variables = launches.next_link() if status == decisions.OUT_OF_TIME else {}
         if status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry():
             with contextlib.suppress(OSError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,8 +15,8 @@ from torchft_plus.core.launch.backends import slurm_nodes
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED, SlurmNodesBackend
 from torchft_plus.core.launch.policy.host_status import HostPhase
 from torchft_plus.core.process import launch_file
-from torchft_plus.tools.commands.batch import node
-from torchft_plus.tools.commands.batch.launches import claim_step
+from torchft_plus.tools.commands.batch import node, one_job
+from torchft_plus.tools.commands.batch.launches import Launches, claim_step
 
 
 class Rig:
@@ -141,3 +142,27 @@ def test_an_order_has_the_run_file_that_the_launcher_has_inherited(
     Rig(tmp_path, monkeypatch, 2).run(1, missing="n1")
     order = json.loads((tmp_path / "n1.order").read_text())
     assert order["variables"] == {launch_file.VARIABLE: "of the first job"}
+
+
+def test_an_order_is_private_and_goes_when_the_job_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", {"TORCHFT_PLUS_CHAIN": "7", "TORCHFT_PLUS_STEP": str(tmp_path)})
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    monkeypatch.setattr(one_job.prctl, "show_as", lambda *_: None)
+    rig = Rig(tmp_path, monkeypatch, 2)
+    rig.command.host_environment = lambda: {"TORCHFT_PLUS_TOKEN": "pl4nted"}
+    modes = []
+
+    def modes_of_secrets() -> list[int]:
+        return [path.stat().st_mode & 0o777 for path in tmp_path.iterdir() if "pl4nted" in path.read_text()]
+
+    def launcher(*_: object, **__: object) -> int:
+        for host in rig.backend.hosts:
+            rig.run(1, missing=host)
+        modes.extend(modes_of_secrets())
+        return 1
+
+    monkeypatch.setattr(Launches, "call", launcher)
+    one_job.main([f"--folder={tmp_path}", "--max-jobs=1", f"--nodes-folder={tmp_path}", "--name=7", "--"])
+    assert modes == [0o600, 0o600] and modes_of_secrets() == []
