@@ -29,6 +29,7 @@ from lighthouse.server.status import describe
 ADDRESS_VARIABLE = "TORCHFT_LIGHTHOUSE"
 JOB_VARIABLE = "TORCHFT_PLUS_JOB_ID"
 ADDRESS_FILE = "lighthouse.address"
+JOB_FILE = "lighthouse.job"
 TOKEN_FILE = "token"
 """The names of the files that a launcher writes into the run folder."""
 SECURITY = """\
@@ -91,8 +92,12 @@ class PlaceParser(Parser):
 
     def read(self, words: Sequence[str]) -> argparse.Namespace:
         options = super().read(words)
-        if not options.job_id and not os.path.isdir(options.where):
+        if options.job_id:
+            return options
+        if not os.path.isdir(options.where):
             options.job_id = os.environ.get(JOB_VARIABLE, "")
+        elif strict_paths.exists(file := Path(options.where, JOB_FILE)):
+            options.job_id = file.read_text(encoding="utf-8").strip()
         return options
 
 

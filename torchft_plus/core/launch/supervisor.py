@@ -28,7 +28,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import Summary
 from lighthouse.history.suspects import LINK_TESTS, failing_ranks
-from lighthouse.tools import ADDRESS_FILE
+from lighthouse.tools import ADDRESS_FILE, JOB_FILE
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch import deadlines, lasting_differences, launch_record
 from torchft_plus.core.launch.backends.choice import make_fleet
@@ -342,6 +342,8 @@ class Supervisor:
                 self._fleet.own_host if is_wildcard(self._lighthouse_process.listens_at) else host, port
             )
         with contextlib.suppress(OSError):
+            if self._lighthouse_process is None:  # Another's Lighthouse may serve other runs too.
+                publish(self._address_file.with_name(JOB_FILE), self._run.fault_tolerance.job_id)
             publish(self._address_file, ",".join(candidates(address)))
 
     def _lighthouse_address(self) -> str:
@@ -806,4 +808,5 @@ class Supervisor:
 
     def _withdraw_address(self) -> None:
         with contextlib.suppress(OSError):
-            ownership.remove_own(self._address_file, within=self._address_file.parent)
+            for file in (self._address_file, self._address_file.with_name(JOB_FILE)):
+                ownership.remove_own(file, within=file.parent)

@@ -201,6 +201,16 @@ def test_the_folder_or_address_needs_no_flag(
     assert read(operands).where == ""
 
 
+@pytest.mark.parametrize("command", WITH_ADDRESS)
+def test_a_run_folder_selects_its_own_job(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHFT_PLUS_JOB_ID", "other")
+    (tmp_path / "lighthouse.job").write_text("mine\n")
+    name, *operands = command.split()
+    assert _commands()[name].parser().read([str(tmp_path), *operands]).job_id == "mine"
+
+
 @pytest.mark.parametrize("incarnation", [[], ["f00d"]])
 def test_mark_dead_names_the_process(incarnation: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     reported = []
