@@ -46,6 +46,7 @@ def identity(monkeypatch, tmp_path):
         ("REPLICA_ID=0 a.py --out a --slope -1", "REPLICA_ID=1 ./a.py --slope=-1 --out=a", []),
         ("a.py", "a.py --resume_from_checkpoint out/step-4", []),
         ("a.py --slope 1", "a.py --resume epoch=3.ckpt --slope 1", []),
+        ("a.py fit", "a.py fit --ckpt_path last", []),
         ("/cuda/site-packages/tool/main.py", "/rocm/site-packages/tool/main.py", []),
         ("TORCHFT_PLUS_EVENTS=r/hosts/a/events a.py", "TORCHFT_PLUS_EVENTS=r/hosts/b/events a.py", []),
         ("a.py", "b.py", ["program"]),
@@ -68,8 +69,9 @@ def test_folders(identity, monkeypatch, tmp_path):
     first = identity("a.py", "out").traits
     assert differences(identity("a.py", "./out/").traits, [first]) == []
     assert differences(identity("a.py", "other").traits, [first]) == ["output folder"]
+    assert differences(identity(f"{tmp_path}/a.py", "out").traits, [first]) == []
     monkeypatch.chdir(tmp_path.parent)
-    assert differences(identity("a.py", "out").traits, [first]) == ["working folder"]
+    assert differences(identity(f"{tmp_path}/a.py", "out").traits, [first]) == ["working folder"]
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ _SEED = _ending_in("seed")
 _RATE = _ending_in("lr|learning.rate")
 _PLACE = _ending_in("(replica|group).?(id|index|rank)|(local|node).rank|fault.tolerance.lighthouse")
 _OWN_TO_GROUP = re.compile(r"-*(replica|group|security\..*)")
-_RESUMES = _ending_in("resume([-_.].*)?|load.step")
+_RESUMES = _ending_in("resume([-_.].*)?|load.step|^--ckpt_path")
 
 
 def describe(settings: Settings, output_folder: str, accepted: Collection[Code]) -> Identity:
@@ -99,7 +99,7 @@ def _settings() -> dict[str, str]:
 
 
 def _places() -> dict[str, str]:
-    script = os.path.normpath(sys.argv[0]) if sys.argv else ""
+    script = os.path.normpath(os.path.join(_working_folder(), sys.argv[0])) if sys.argv else ""
     return {
         "program": re.split("(?:site|dist)-packages/", script)[-1],  # Hosts may have their own environments.
         "working folder": _working_folder(),
