@@ -584,3 +584,18 @@ def test_a_scripts_own_load_function_does_not_alter_a_registered_optimizer():
     transfer(donor.registry, joiner.registry)
     state = joiner.optimizer.state[next(joiner.model.parameters())]
     assert state["recent"].maxlen == 3 and state["sum"].tolist() == exact.tolist()
+
+
+@pytest.mark.parametrize("name", ["a script", "user"], ids=["loaded first", "loaded last"])
+def test_a_scripts_own_state_dict_of_an_optimizer_with_empty_states_equals_the_donors(name):
+    donor, joiner = (Replica(seed, linear, torch.optim.SGD) for seed in (0, 1))
+    for one in (donor, joiner):
+        one.registry = StateRegistry()
+        if name == "user":
+            one.registry.register_optimizer("optimizer", one.optimizer)
+        one.registry.register_state_dict(name, one.optimizer.state_dict, one.optimizer.load_state_dict)
+        if name != "user":
+            one.registry.register_optimizer("optimizer", one.optimizer)
+    donor.optimizer.state.update({parameter: {} for parameter in donor.model.parameters()})
+    transfer(donor.registry, joiner.registry)
+    assert joiner.optimizer.state_dict() == donor.optimizer.state_dict()

@@ -622,9 +622,14 @@ def _set_options(group: dict[str, Any], options: Mapping[str, Any]) -> None:
 
 
 def _install(own: dict[Any, Any], states: Mapping[Any, Any], *, merge: bool) -> None:
-    """Put ``states`` into an optimizer's ``state``. Without ``merge``, nothing of its old content stays."""
+    """Put ``states`` into an optimizer's ``state``. Without ``merge``, nothing of its old content stays.
+
+    Empty entries are not sent, so they stay. A script's own ``load`` may have made them, and its ``save`` shows them.
+    """
     if not merge:
+        empty = [key for key, state in own.items() if type(state) is dict and not state and key not in states]
         own.clear()
+        own.update({key: {} for key in empty})
     for key, state in states.items():
         if isinstance(own.get(key), dict) and isinstance(state, dict):
             own[key].update(state)
