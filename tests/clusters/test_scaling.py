@@ -49,7 +49,8 @@ def test_two_to_four_to_three_groups_train_on_every_sample_once(make_run: MakeRu
     summary = json.loads((run.folder / "summary.json").read_text())
     assert (summary["failures"], summary["lost_steps"], summary["digests"]["unequal"]) == ([], [], 0)
     assert summary["digests"]["compared"] > 100
-    assert set(codes_of(summary)) <= {"stall", "slow_group"}
+    # The groups run out of data at different steps, so the last steps are short.
+    assert set(codes_of(summary)) <= {"stall", "slow_group", "short_steps"}
     assert [run.life(f"replica_{index}")["life"] for index in range(4)] == [1] * 4
     for name in run.names:
         assert json.loads((tmp_path / f"{name}.json").read_text()) == [2] * 601
