@@ -195,6 +195,7 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
     @pytest.mark.titan
     @pytest.mark.slow
     def test_each_printed_command_accepts_the_manuals_run_file(project, monkeypatch, capsys):
+        monkeypatch.setenv("HF_TOKEN", "a secret")  # The line before one command exports it.
         refused = []
         tried = set()
         for page in (*PAGES, *RUN_FILES):
