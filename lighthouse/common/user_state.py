@@ -104,7 +104,7 @@ def _read(path: Path) -> str:
 def _remove_exposed(path: Path) -> None:
     """The lock keeps a slower process from removing the successor, which others may already use."""
     with open(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        # Another user could hold the lock for ever, so a process that does not get it waits only briefly.
+        # Another user could hold the lock forever, so a process that does not get it waits only briefly.
         for _ in range(_LOCK_TRIES):
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

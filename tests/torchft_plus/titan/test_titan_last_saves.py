@@ -53,7 +53,7 @@ def test_diloco_continues_from_its_last_sync(job):
     assert left_steps() == [2] and first_step(job.train(6, DILOCO)) == 3
 
 
-def test_a_job_with_other_settings_starts_anew_and_keeps_the_others_save(job):
+def test_a_job_with_other_settings_starts_over_and_keeps_the_others_save(job):
     job.train(4, faults={2: sigterm})
     other = job.train(4, "--optim.max_norm=0.5")
     assert first_step(other) == 1 and left_steps() == [2]

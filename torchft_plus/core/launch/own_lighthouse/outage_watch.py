@@ -1,6 +1,6 @@
 """Decides when a run has waited long enough for its Lighthouse. Pure.
 
-Without one, the groups wait for ever after a failure or ``outage_limit_ms`` (rule M8), and rule L18 is the Lighthouse's own.
+Without one, the groups wait forever after a failure or ``outage_limit_ms`` (rule M8), and rule L18 is the Lighthouse's own.
 """
 
 from __future__ import annotations

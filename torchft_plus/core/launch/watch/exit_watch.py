@@ -120,7 +120,7 @@ class ExitWatch:
     def _excuse_reload(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation exits by order after a total loss. If so, none of its exits is a failure.
 
-        Each such exit needs a new failure in the run, or a script that never loads a state would be restarted for ever.
+        Each such exit needs a new failure in the run, or a script that never loads a state would be restarted forever.
         """
         if not any(map(is_order_to_reload, incarnation.errors)):
             return False
