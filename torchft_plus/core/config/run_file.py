@@ -438,10 +438,10 @@ class RunFile:
     def load(
         cls, path: Path, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
     ) -> "RunFile":
-        """Read and check a run file, which the variables in ``environment`` override, and ``arguments`` override both.
+        """Read and check a run file. Variables in ``environment`` override the file, and ``arguments`` override both.
 
-        The variables that apply are added to the run's ``arguments``. So only the command that a user has started passes
-        an ``environment``, and whoever reads the same run again needs none.
+        The variables that apply are added to the run's ``arguments``. Pass ``environment`` only in the command that the
+        user has started. Processes that load the run later get the same values from those arguments.
 
         Raises:
             ConfigError: the file cannot be read or is no TOML, or a key, type, range or combination is wrong.
