@@ -6,8 +6,8 @@ member's step, from which torchft's managers decide which replicas heal. Calls b
 revocation.
 
 A member of the last quorum has the head (step, id of that quorum), and any other replica (step, 0). The base of
-the next quorum is therefore the greatest step, as in torchft. torchft's groups vote only internally, so P1 and P2
-do not hold for this job.
+the next quorum is therefore the greatest step, as in torchft. A replica that reports ``NO_STEP`` has the head of a
+new one, (0, 0). torchft's groups vote only internally, so P1 and P2 do not hold for this job.
 
 The reply to a heartbeat is held for two fifths of the heartbeat limit, so a broken connection reveals a death. The
 member is lost unless it reconnects within 300 ms. The Lighthouse never waits for a lost member, even if it had the only
@@ -47,6 +47,7 @@ from lighthouse.core.interface import (
 from lighthouse.core.quorum_core import QuorumCore
 from lighthouse.core.roster import MAX_REMEMBERED
 from lighthouse.torchft.interface import (
+    NO_STEP,
     Answer,
     Asked,
     Broken,
@@ -94,9 +95,8 @@ class Replica:
     @property
     def progress(self) -> Progress:
         """The replica's training progress, inferred from its calls."""
-        return Progress(
-            self.participant.step, WAITING if self.ticket is not None else TRAINING, self.question
-        )
+        phase = WAITING if self.ticket is not None else TRAINING
+        return Progress(max(0, self.participant.step), phase, self.question)
 
 
 class TorchftCore:
@@ -274,10 +274,10 @@ class TorchftCore:
         return self._core.note(Received(replica.process, replica.session, message), now_ms)
 
     def _position(self, replica: Replica, fenced_id: int) -> Position:
-        quorum_id = self._last_id() if self._is_member(replica) else 0
-        step = replica.participant.step
-        in_sync = bool(replica.question)
-        return Position(fenced_id, Head(step, quorum_id), in_sync=in_sync, progress=replica.progress)
+        follows_last_quorum = self._is_member(replica) and replica.participant.step != NO_STEP
+        progress = replica.progress
+        head = Head(progress.step, self._last_id() if follows_last_quorum else 0)
+        return Position(fenced_id, head, in_sync=bool(replica.question), progress=progress)
 
     # --- decisions ------------------------------------------------------------------------------------------
 

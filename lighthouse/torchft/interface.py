@@ -13,19 +13,22 @@ JOB_ID = "torchft"
 RETURN_GRACE_MS = 300
 """torchft's managers reconnect 100 ms after a broken connection, so a shorter gap is not a failure."""
 
+NO_STEP = -1
+"""The step of a replica whose ranks are at different steps. It holds no usable state, and heals from another replica."""
+
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A replica as described in one Quorum call. The addresses and ``data`` are mainly passed on to its peers."""
+    """A replica as described in one Quorum call."""
 
     replica_id: str
     address: str = ""
-    store_address: str = ""
     step: int = 0
     world_size: int = 1
     shrink_only: bool = False
-    data: str = ""
     commit_failures: int = 0
+    serialized: bytes = b""
+    """The whole description, which its peers receive. It may have fields of a newer torchft."""
 
 
 # --- events ---------------------------------------------------------------------------------------------------

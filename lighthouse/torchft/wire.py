@@ -5,9 +5,11 @@ from __future__ import annotations
 from lighthouse.common import wire
 from lighthouse.common.addresses import MAX_ADDRESS_CHARS
 from lighthouse.pb import torchft_pb2 as pb
-from lighthouse.torchft.interface import Participant
+from lighthouse.torchft.interface import NO_STEP, Participant
 
 MAX_DATA_CHARS = 65_536
+MAX_MEMBER_BYTES = 1 << 20
+"""A member of torchft 0.3 has a handle of about 150 bytes for each of its ranks."""
 
 
 def question_in(data: bytes) -> Participant:
@@ -23,15 +25,17 @@ def question_in(data: bytes) -> Participant:
         limit = MAX_DATA_CHARS if name == "data" else MAX_ADDRESS_CHARS
         if len(getattr(member, name)) > limit:
             raise wire.WireError(f"requester.{name} has more than {limit} characters")
+    serialized = member.SerializeToString()  # protobuf keeps the fields that our schema lacks.
+    if len(serialized) > MAX_MEMBER_BYTES:
+        raise wire.WireError(f"requester has {len(serialized)} bytes: send at most {MAX_MEMBER_BYTES}")
     return Participant(
         wire.name_in(member.replica_id, "requester.replica_id"),
         member.address,
-        member.store_address,
-        wire.number_in(member.step, "requester.step"),
+        wire.number_in(member.step, "requester.step", least=NO_STEP),
         wire.number_in(member.world_size, "requester.world_size"),
         member.shrink_only,
-        member.data,
         max(0, member.commit_failures),
+        serialized,
     )
 
 
@@ -49,14 +53,5 @@ def answer_out(quorum_id: int, participants: tuple[Participant, ...], created_s:
     quorum = pb.Quorum(quorum_id=quorum_id)
     quorum.created.FromNanoseconds(int(created_s * 1e9))
     for participant in participants:
-        quorum.participants.add(
-            replica_id=participant.replica_id,
-            address=participant.address,
-            store_address=participant.store_address,
-            step=participant.step,
-            world_size=participant.world_size,
-            shrink_only=participant.shrink_only,
-            data=participant.data,
-            commit_failures=participant.commit_failures,
-        )
+        quorum.participants.add(replica_id=participant.replica_id).MergeFromString(participant.serialized)
     return pb.LighthouseQuorumResponse(quorum=quorum).SerializeToString()

@@ -17,6 +17,7 @@ from lighthouse.common.timeouts import Timeouts
 from lighthouse.core.interface import CoreConfig
 from lighthouse.torchft import core as adapter
 from lighthouse.torchft.interface import (
+    NO_STEP,
     RETURN_GRACE_MS,
     Answer,
     Asked,
@@ -54,6 +55,19 @@ def test_an_unchanged_quorum_is_returned_with_current_steps_once_all_members_req
     assert a.answer.quorum_id == quorum.id
     assert a.answer is c.answer
     assert a.steps == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("other_step", "base_step"), [(5, 5), (NO_STEP, 0)])
+def test_a_replica_whose_ranks_disagree_stays_a_member_but_holds_no_state(
+    other_step: int, base_step: int
+) -> None:
+    driver = TorchftDriver()
+    driver.form("a b")
+    driver.ask_all("a b", 4)
+    a, b = driver.ask("a", NO_STEP, failures=1), driver.ask("b", other_step)
+    assert a.steps == b.steps == [NO_STEP, other_step]
+    assert driver.quorum.base.step == base_step
+    assert [question.steps for question in driver.ask_all("a b", 6)] == [[6, 6]] * 2
 
 
 def test_a_thousand_steps_store_nothing() -> None:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from torchft_driver import Question, TorchftDriver
 
-from lighthouse.torchft.interface import Refusal
+from lighthouse.torchft.interface import NO_STEP, Refusal
 
 NAMES = "abcd"
 names = st.sampled_from(NAMES)
@@ -53,6 +53,13 @@ class Schedule(RuleBasedStateMachine):
     def ask_all(self) -> None:
         for replica in NAMES:
             self.ask(replica, 0, False)
+
+    @rule(replica=names)
+    def split(self, replica: str) -> None:
+        """Only some of the replica's ranks heal, so they are at different steps and cannot commit."""
+        self.take_answers()
+        self.steps[replica] = NO_STEP
+        self.ask(replica, 1, False)
 
     @rule(replica=names)
     def give_up(self, replica: str) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 import pytest
 from fake_member import QUIET_HOST, FakeMember
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from lighthouse.calls import fetch_status, report_exit
 from lighthouse.common.messages import Process
@@ -25,6 +26,7 @@ from lighthouse.pb import torchft_pb2 as pb
 from lighthouse.rpc import target_of
 from lighthouse.server.status import describe
 from lighthouse.server.threaded import LighthouseServer
+from lighthouse.torchft.wire import MAX_MEMBER_BYTES
 
 LOOPBACK = "127.0.0.1:0"
 DEADLINE_S = 20.0
@@ -51,9 +53,15 @@ class Caller:
             request = pb.LighthouseHeartbeatRequest(replica_id=name).SerializeToString()
             self._threads.submit(self._beat, self._heartbeat.future(request))
 
+    def member(self, step: int, unknown: bytes = b"", **more: Any) -> pb.QuorumMember:
+        """Describe this replica. ``unknown`` has serialized fields that our schema lacks."""
+        member = pb.QuorumMember(replica_id=self.name, address=f"http://{self.name}:9", step=step, **more)
+        member.MergeFromString(unknown)
+        return member
+
     def ask(self, step: int = 0, deadline_s: float | None = DEADLINE_S, **more: Any) -> Any:
         """Request a quorum, and return its future."""
-        member = pb.QuorumMember(replica_id=self.name, address=f"http://{self.name}:9", step=step, **more)
+        member = self.member(step, **more)
         request = pb.LighthouseQuorumRequest(requester=member).SerializeToString()
         return self._quorum.future(request, timeout=deadline_s)
 
@@ -78,6 +86,11 @@ class Caller:
 
 def quorum_of(call: Any) -> pb.Quorum:
     return pb.LighthouseQuorumResponse.FromString(call.result(DEADLINE_S)).quorum
+
+
+def field(number: int, value: bytes) -> bytes:
+    """Serialize a string or bytes field with a number below 16."""
+    return bytes([number << 3 | 2]) + BytesValue(value=value).SerializeToString()[1:]
 
 
 def names(quorum: pb.Quorum) -> list[str]:
@@ -138,6 +151,21 @@ def test_replicas_step_together_lose_a_member_and_admit_a_new_one(callers: list[
         c.close()
         assert names(quorum_of(waiting[0])) == names(quorum_of(waiting[1])) == ["a", "b"]
         assert time.monotonic() - lost_at < 15, "a broken connection is known before the heartbeat limit"
+
+
+def test_members_of_a_newer_torchft_are_passed_on_whole(callers: list[Caller]) -> None:
+    with LighthouseServer(LOOPBACK, min_replicas=2, insecure=True) as server:
+        a, b = start(callers, server.address(), "ab")
+        for step in (0, 1, -1, 2):
+            # torchft 0.3 sends a handle for each rank in field 9. Field 15 is a number that no release has yet.
+            handles = b"".join(field(9, b"%149d %d" % (rank, step)) for rank in range(4096))
+            sent = {a: (step, handles), b: (max(step, 1), field(9, b"b") + bytes([15 << 3, 7]))}
+            calls = [caller.ask(own, unknown=unknown) for caller, (own, unknown) in sent.items()]
+            expected = [caller.member(*arguments).SerializeToString() for caller, arguments in sent.items()]
+            assert handles in expected[0]
+            for quorum in map(quorum_of, calls):
+                assert [member.SerializeToString() for member in quorum.participants] == expected
+            assert describe(fetch_status(server.address())).count("  member ") == 2
 
 
 def test_a_killed_process_is_lost_before_its_heartbeats_are_missed(callers: list[Caller]) -> None:
@@ -265,9 +293,14 @@ def test_a_native_member_is_refused_from_the_torchft_job() -> None:
         ),
         (
             pb.LighthouseQuorumRequest(
-                requester=pb.QuorumMember(replica_id="a", step=-1)
+                requester=pb.QuorumMember(replica_id="a", step=-2)
             ).SerializeToString(),
-            "requester.step is -1",
+            "requester.step is -2",
+        ),
+        pytest.param(
+            field(1, field(1, b"a") + field(9, bytes(MAX_MEMBER_BYTES))),
+            f"send at most {MAX_MEMBER_BYTES}",
+            id="large unknown field",
         ),
         (
             pb.LighthouseQuorumRequest(

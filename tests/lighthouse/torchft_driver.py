@@ -88,9 +88,7 @@ class TorchftDriver:
     def ask(
         self, name: str, step: int = 0, *, failures: int = 0, shrink: bool = False, address: str = ""
     ) -> Question:
-        participant = Participant(
-            name, address or f"http://{name}:9", f"{name}:8", step, 1, shrink, "", failures
-        )
+        participant = Participant(name, address or f"http://{name}:9", step, 1, shrink, failures)
         question = Question(next(self._numbers), participant)
         self.questions[question.ticket] = question
         self.event(Asked(question.ticket, participant))
