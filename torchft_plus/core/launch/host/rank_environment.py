@@ -189,6 +189,8 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         "GROUP_RANK": str(rank // run.launch.ranks_per_host),
         "TORCHELASTIC_RUN_ID": run.launch.env.get("TORCHELASTIC_RUN_ID", launch_of(place.incarnation)),
         "REPLICA_ID": run.all_replica_ids[place.replica_index],
+        # torchft's scripts split their data by this index, and take 0 without it.
+        "REPLICA_GROUP_ID": str(place.replica_index),
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
         **incarnation_variables(place),
         **({succession.VARIABLE: place.replaces} if place.replaces else {}),

@@ -187,8 +187,9 @@ def test_ranks_differ_in_no_variable_that_a_library_reads_at_import(tmp_path: Pa
         - common_environment({}, run).items()
     )
     places = {"RANK", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "REPLICA_ID", "CUDA_VISIBLE_DEVICES"}
-    places |= {"GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_RUN_ID"}
+    places |= {"GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_RUN_ID", "REPLICA_GROUP_ID"}
     assert {name for name, _ in own if not name.startswith("TORCHFT_")} == places
+    assert {("REPLICA_ID", "replica_1"), ("REPLICA_GROUP_ID", "1")} <= own
 
 
 @pytest.mark.slow
