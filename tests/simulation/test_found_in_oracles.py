@@ -48,3 +48,22 @@ def test_a_group_whose_rank_dies_before_the_ranks_have_met_is_restarted() -> Non
     run.launcher.start = start_and_kill
     run.run()
     assert [one.process.replica_id for one in run.launcher.all].count("replica_1") == 2
+
+
+def test_another_initial_state_does_not_replace_that_of_a_stalled_group() -> None:
+    """Only the first group may have loaded the pretrained weights, as under DDP."""
+    run = Scripted(timeouts=SHORT, equal_start=False, expected_replicas=1)
+    start = run.launcher.start
+    run.launcher.start = lambda name: name == "replica_0" and start(name)
+    run.once(0, "quorum", lambda: setattr(run.trainer(0), "hangs_in", "forward"))
+    run.once(0, "quorum", lambda: start("replica_1"))
+    liveness = run.cluster.liveness
+    with run.running():
+        run.advance(2_000)
+        run.world.calm = True
+        run.advance(liveness.bound_ms + 5_000)
+        assert [one.fields.get("stalled") for one in run.events("lighthouse lost", 0)] == [True]
+        assert not run.events("commit")
+        run.launcher.start = start
+        run.group(0).end("killed")
+        assert run.advance(2 * liveness.bound_ms, lambda: len(run.events("commit")) > 2)

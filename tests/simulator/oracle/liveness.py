@@ -141,8 +141,19 @@ class LivenessOracle:
         lineage = self._quorums.lineage
         if core is None or core.ended is not None or not core.in_sync or group.stranded:
             return False
+        if core.head.step == 0 and self._has_other_initial_state(core.head):
+            return False
         # A member that has voted holds the averages of the next step too (rule M5).
         return lineage.has(core.head) and core.head.step + (core.voted is not None) >= lineage.last_step
+
+    def _has_other_initial_state(self, head: Head) -> bool:
+        """Return True if the run starts from another state than ``head``, and a hung member still holds it (rule L5)."""
+        by_id = self._quorums.by_id
+        if not by_id or (last := by_id[max(by_id)]).base == head:
+            return False
+        members = {member.process for member in last.members}
+        hung = [one.core for one in self._quorums.groups if one.process in members and one.alive and one.hung]
+        return any(core is not None and core.in_sync and core.head == last.base for core in hung)
 
     def _can_work(self, one: GroupView, other: GroupView) -> bool:
         if self._network.blocked(one.leader.host, other.leader.host):
