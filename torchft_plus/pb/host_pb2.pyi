@@ -203,16 +203,25 @@ class CollectStacks(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., groups: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class LauncherState(_message.Message):
-    __slots__ = ("lighthouse", "calm", "lines_taken", "run_folder")
+    __slots__ = ("lighthouse", "calm", "lines_taken", "run_folder", "settings")
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     LIGHTHOUSE_FIELD_NUMBER: _ClassVar[int]
     CALM_FIELD_NUMBER: _ClassVar[int]
     LINES_TAKEN_FIELD_NUMBER: _ClassVar[int]
     RUN_FOLDER_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     lighthouse: str
     calm: bool
     lines_taken: int
     run_folder: str
-    def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ..., run_folder: _Optional[str] = ...) -> None: ...
+    settings: _containers.ScalarMap[str, str]
+    def __init__(self, lighthouse: _Optional[str] = ..., calm: bool = ..., lines_taken: _Optional[int] = ..., run_folder: _Optional[str] = ..., settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class HostOrder(_message.Message):
     __slots__ = ("start", "begin", "signal", "inject", "discard", "state", "leave", "check", "start_worker", "stacks", "measure")

@@ -104,7 +104,7 @@ def adopted(run: RunFile, folder: Path) -> RunFile:
 def for_own_agent(path: Path, arguments: Sequence[str], folder: Path) -> RunFile | None:
     """Return the run for an agent that the user has started, if ``folder`` shows a launch that is still going.
 
-    The agent keeps its own overrides and variables. Raises ConfigError.
+    The agent keeps its own overrides. Raises ConfigError.
     """
 
     def of_open_launch() -> LaunchRecord | None:
@@ -116,10 +116,8 @@ def for_own_agent(path: Path, arguments: Sequence[str], folder: Path) -> RunFile
     record = reading.result() if ends_within(reading, _RECORD_S) else None
     if record is None or record.text is None:
         return None
-    overrides = parse_overrides(arguments)
-    if not RunFile.read(path, overrides, text=record.text).launch.cluster.traits.user_starts_agents:
-        return None
-    return RunFile.read(path, overrides, environment=os.environ, text=record.text)
+    run = RunFile.read(path, parse_overrides(arguments), text=record.text)
+    return run if run.launch.cluster.traits.user_starts_agents else None
 
 
 def program_digest(run: RunFile) -> str:

@@ -23,7 +23,6 @@ from torchft_plus.core.config.chaos import selected
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.run_file import NO_FILE
-from torchft_plus.core.config.variables import OF_TRAINING
 from torchft_plus.core.launch.faults.chaos_plan import KINDS, OF_LIGHTHOUSE, ChaosPlan, PlanOptions, Trial
 from torchft_plus.core.launch.recovery_needs import describe_recovery
 from torchft_plus.core.launch.run_paths import for_agent, for_launcher
@@ -179,14 +178,6 @@ def _agent(options: argparse.Namespace) -> int:
     run_file = launch_record.for_own_agent(options.file, options.overrides, folder)
     if run_file is None:
         run_file = load_for_launch(options.file, options.overrides, {})
-        traits = run_file.launch.cluster.traits
-        if traits.user_starts_agents or traits.restarts_agents:  # No launcher has written this command line.
-            run_file = load_for_launch(options.file, options.overrides)
-        else:
-            # The overrides have the launcher's variables. One in this host's profile must not split the run.
-            for name in OF_TRAINING.values():
-                if name != OF_TRAINING["state_interfaces"]:  # Hosts may name their interfaces differently.
-                    os.environ.pop(name, None)
     run_file = for_agent(run_file, os.environ, options.expanded_autosave)
     return serve(run_file, folder.absolute(), options.host, options.launcher, os.environ)
 

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 import torchft_plus as ft
 from lighthouse import cli as lighthouse_cli
+from lighthouse.common.addresses import BIND_VARIABLE
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError, RunFile
@@ -31,6 +32,7 @@ from torchft_plus.core.config.batch import resolve_batch
 from torchft_plus.core.config.run_file import TABLES
 from torchft_plus.core.config.tables import keys_of
 from torchft_plus.core.config.variables import OF_LIGHTHOUSE, OF_TRAINING
+from torchft_plus.core.launch.host import run_settings
 from torchft_plus.core.launch.host.rank_environment import Place, rank_command, rank_environment
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import quorum_arguments
 from torchft_plus.core.launch.run_paths import for_launcher
@@ -46,6 +48,7 @@ from torchft_plus.tools.runs.run import load_for_launch
 FILE = Path("run.toml")
 ADDRESS = "127.0.0.1:1"
 SCRIPT = 'command = ["python", "train.py"]'
+BY_HAND = ["--launch.backend=agents"]
 
 
 @pytest.fixture(autouse=True)
@@ -98,7 +101,27 @@ def script_on_another_host(flags):
     return script_rank(started(RunFile.load(FILE, load_for_launch(FILE, flags).arguments), {}))
 
 
+def of_own_agent(flags):
+    """Return the command and environment of a rank whose agent the user has started, on a host with other variables."""
+    launchers = for_launcher(load_for_launch(FILE, [*BY_HAND, *flags]), {})
+    host = variables([key for key in KEYS if key != "state_interfaces"])
+    first = RunFile.load(FILE, [*BY_HAND, *flags])
+    run = run_settings.resolved(first, run_settings.to_send(launchers), host)
+    return rank_command(first), started(run, run_settings.without_settings(host))
+
+
+def titan_of_own_agent(flags):
+    command, environment = of_own_agent(flags)
+    return titan_rank(command[3:], environment)
+
+
+def script_of_own_agent(flags):
+    return script_rank(of_own_agent(flags)[1])
+
+
 FRONT_ENDS = {
+    titan_of_own_agent: "",
+    script_of_own_agent: SCRIPT,
     titan_under_torchrun: "",
     titan_under_the_launcher: "",
     script_under_the_launcher: SCRIPT,
@@ -128,6 +151,10 @@ def test_the_flag_overrides_the_variable_and_that_the_file(keys, rank):
             )
         return {key: found[key] for key in keys}
 
+    if (
+        rank is titan_of_own_agent
+    ):  # An agent checks its file before it connects, and TorchTitan refuses a folder.
+        keys = [key for key in keys if key != "autosave"]
     assert [key for key, default in seen().items() if default == VALUES[key][0]] == []
     for high, low in ((0, 1), (1, 0)):
         if high and not FRONT_ENDS[rank]:
@@ -265,26 +292,42 @@ def test_a_command_addresses_the_job_of_the_variable_unless_it_has_a_flag_or_a_f
     assert [parser.read([*place, *operands]).job_id for place in places] == ["17", "17", "given", ""]
 
 
-@pytest.mark.parametrize(
-    ("launch", "expected"),
-    [
-        ("backend = 'slurm'", ("a", 60_000)),
-        ("backend = 'agents'\nfolder = 'f'\nbind = '127.0.0.1:1'", ("17", 70_000)),
-    ],
-)
-def test_an_agent_follows_its_hosts_variables_only_if_the_user_has_started_it(launch, expected, monkeypatch):
-    write("job_id = 'a'", f"{SCRIPT}\n{launch}")
-    export(monkeypatch, variables(["job_id", "timeout_ms"]))
+@pytest.mark.parametrize("backend", ["slurm", "agents", "kubernetes"])
+def test_an_agent_takes_only_the_interfaces_from_its_host(backend, monkeypatch):
+    write("job_id = 'a'\nstate_interfaces = ['eth0']\nlighthouse = '127.0.0.1:2'", SCRIPT)
+    flags = [f"--launch.backend={backend}"]
+    sent = run_settings.to_send(load_for_launch(FILE, flags))
+    export(monkeypatch, variables(["job_id", "timeout_ms", "state_interfaces"]) | {BIND_VARIABLE: "lo"})
     seen = {}
 
     def serve(run, folder, host, launcher, environment):
-        seen.update(script_rank(started(run, environment)))
+        run = run_settings.resolved(run, sent, environment)
+        seen.update(started(run, run_settings.without_settings(environment)))
         return 0
 
     monkeypatch.setattr("torchft_plus.core.launch.host.main.serve", serve)
     monkeypatch.setattr("logging.basicConfig", lambda **_: None)
-    assert main(["agent", str(FILE), "--host=host-0-0", f"--launcher={ADDRESS}", "--folder=f"]) == 0
-    assert (seen["job_id"], seen["timeout_ms"]) == expected
+    assert main(["agent", str(FILE), *flags, "--host=host-0-0", f"--launcher={ADDRESS}", "--folder=f"]) == 0
+    rank = script_rank(seen)
+    assert (rank["job_id"], rank["timeout_ms"]) == ("a", 60_000)
+    assert (rank["state_interfaces"], seen[BIND_VARIABLE]) == (VALUES["state_interfaces"][0], "lo")
+
+
+def test_an_agent_whose_override_contradicts_the_launcher_is_refused():
+    write(launch=SCRIPT)
+    sent = run_settings.to_send(load_for_launch(FILE, BY_HAND))
+    with pytest.raises(ConfigError, match=r"fault_tolerance\.job_id differs from the launcher's"):
+        run_settings.resolved(RunFile.load(FILE, [*BY_HAND, "--fault_tolerance.job_id=b"]), sent, {})
+
+
+def test_an_agent_adds_the_password_that_the_launcher_does_not_send(monkeypatch):
+    write(launch=SCRIPT)
+    monkeypatch.setenv("TORCHFT_PLUS_AUTOSAVE", url := "sftp://me:hunter2@store/saves")
+    sent = run_settings.to_send(load_for_launch(FILE, BY_HAND))
+    assert "hunter2" not in repr(sent)
+    for own, expected in ((url, url), ("sftp://me:other@elsewhere/saves", "sftp://me@store/saves")):
+        run = run_settings.resolved(RunFile.load(FILE, BY_HAND), sent, {"TORCHFT_PLUS_AUTOSAVE": own})
+        assert run.fault_tolerance.autosave == expected
 
 
 def test_a_password_in_a_variable_arrives_without_a_command_line_or_a_message(monkeypatch):

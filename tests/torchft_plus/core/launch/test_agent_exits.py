@@ -65,6 +65,7 @@ class Host:
         self.server = AgentServer("127.0.0.1:0", Security(TOKEN))
         self.stream: Stream | None = None
         self.reports: list[pb.HostReport] = []
+        self.state = pb.LauncherState(lighthouse="127.0.0.1:1")
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(
@@ -98,7 +99,7 @@ class Host:
             if report is not None:
                 self.stream = stream
                 self.reports.append(report)
-                stream.send(pb.HostOrder(state=pb.LauncherState(lighthouse="127.0.0.1:1")))
+                stream.send(pb.HostOrder(state=self.state))
 
     def await_file(self, name: str, answering: bool = True) -> None:
         eventually(lambda: (answering and self.answer()) or (self.folder / name).exists())
@@ -154,6 +155,24 @@ def test_the_ranks_save_before_the_agent_exits(host: Host, cause: str, status: i
     assert agent.wait(DEADLINE_S) == status
     assert not [line for line in host.output() if "has saved" in line], "this backend has log files"
     assert not (host.folder / "run" / ADMITTED_FILE).exists()
+
+
+def test_the_ranks_get_the_launchers_settings_and_a_contradicting_agent_exits(host: Host) -> None:
+    host.state.settings.update(TORCHFT_PLUS_JOB_ID="ours", TORCHFT_PLUS_STOP_GRACE_MS="4500")
+    agent = host.start("--fault_tolerance.job_id=other")
+    eventually(lambda: host.answer() or agent.poll() is not None)
+    assert agent.returncode == 2 and "job_id differs from the launcher's" in host.output()[-1]
+
+    command = json.dumps(["sh", "-c", "env > variables; touch training"])
+    of_host = {"TORCHFT_PLUS_JOB_ID": "other", "TORCHFT_PLUS_BATCH": "elastic", "TORCHFT_PLUS_BIND": "lo"}
+    host.start(launch=f"zygote = false\ncommand = {command}", **of_host)
+    host.await_arrival()
+    host.start_rank()
+    lines = (host.folder / "variables").read_text().splitlines()
+    assert {"TORCHFT_PLUS_JOB_ID=ours", "TORCHFT_PLUS_STOP_GRACE_MS=4500", "TORCHFT_PLUS_BIND=lo"} <= set(
+        lines
+    )
+    assert "TORCHFT_PLUS_BATCH=elastic" not in lines
 
 
 @pytest.mark.long

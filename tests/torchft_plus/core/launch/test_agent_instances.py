@@ -68,6 +68,16 @@ def launcher(tmp_path, monkeypatch):
     return Launcher(tmp_path)
 
 
+def test_the_launcher_answers_an_agent_with_its_settings(launcher):
+    stream = Mock()
+    launcher.poll((stream, pb.HostReport(hello=pb.HostHello(host=HOST, session="1"))))
+    (order,) = stream.send.call_args.args
+    assert dict(order.state.settings) == {
+        "TORCHFT_PLUS_JOB_ID": "default",
+        "TORCHFT_PLUS_STOP_GRACE_MS": "15000",
+    }
+
+
 def running(instance):
     return HostStatus(HostPhase.RUNNING, node=f"node-{instance}", instance=instance)
 

@@ -22,6 +22,7 @@ from torchft_plus.core.launch.background_io import BackgroundPoller
 from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
 from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
 from torchft_plus.core.launch.events.event_follower import EventFollower
+from torchft_plus.core.launch.host import run_settings
 from torchft_plus.core.launch.host.main import BEING_DELETED, OTHER_RUN_FILE, REPLACED, REPORT_EVERY_S
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Protection
@@ -150,7 +151,7 @@ class RemoteFleet:
         self._follower = follower
         self._agents: dict[str, _Agent] = {}
         self._host_of: dict[Stream, str] = {}
-        self._state = pb.LauncherState()
+        self._state = pb.LauncherState(settings=run_settings.to_send(run))
         traits = run.launch.cluster.traits
         if traits.announces_run_folder:
             self._state.run_folder = str(folder)

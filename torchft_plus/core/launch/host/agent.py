@@ -34,6 +34,7 @@ from torchft_plus.core.launch.host.rank_environment import (
     incarnation_variables,
     rank_environment,
 )
+from torchft_plus.core.launch.host.run_settings import with_settings_of
 from torchft_plus.core.launch.host.stack_reader import StackReader
 from torchft_plus.core.launch.host.startup_backup import StartupBackup
 from torchft_plus.core.launch.host.warm_starts import WarmStarts
@@ -149,6 +150,12 @@ class HostAgent:
         prctl.adopt_orphans(True)
         self._stacks.open()
         self.poll(now_s)
+
+    def use_settings(self, run: RunFile) -> None:
+        """Take the settings of ``run`` before the first start. Ranks get them as variables, so the zygote stays."""
+        self._run = run
+        for program in self._programs.values():
+            program.run = with_settings_of(run, program.run)
 
     def note_published(self, address: str) -> None:
         """Give new processes the content of the Lighthouse's address file, in case they cannot read it. Any thread."""

@@ -30,7 +30,7 @@ class Departure:
     def __init__(self, grace_s: float, orphaned_status: int) -> None:
         self.reason = ""
         """Why the agent exits. Empty while it stays."""
-        self._grace_s = grace_s
+        self.grace_s = grace_s
         self._orphaned_status = orphaned_status
         self._is_signalled = False
         self._is_orphaned = False
@@ -88,7 +88,7 @@ class Departure:
 
     def _begin(self, reason: str, now_s: float) -> None:
         self.reason = reason
-        self._kill_at_s = min(self._kill_at_s, now_s + self._grace_s)
+        self._kill_at_s = min(self._kill_at_s, now_s + self.grace_s)
 
     def _status(self) -> int:
         status = self._orphaned_status if self._is_orphaned else LEFT

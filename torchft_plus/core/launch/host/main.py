@@ -35,10 +35,11 @@ from lighthouse.common.io_queue import IoQueue
 from lighthouse.common.kubernetes import ADMITTED_FILE, POD_UID_VARIABLE
 from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security, without_security
-from torchft_plus.core.config import RunFile
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.launch import deadlines, launch_record
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.events.event_follower import EventFollower
+from torchft_plus.core.launch.host import run_settings
 from torchft_plus.core.launch.host.agent import HostAgent, is_start
 from torchft_plus.core.launch.host.departure import DUPLICATE, LEFT, ORPHANED, REFUSED, SIGNALLED, Departure
 from torchft_plus.core.launch.host.notices import NoticeWatch
@@ -72,15 +73,16 @@ def serve(run: RunFile, folder: Path, host: str, launcher: str, environment: Map
     """Run the agent of ``host`` until the launcher ends the run, or is unreachable for ``outage_limit_ms``.
 
     Args:
-        run: the checked run file.
+        run: the checked run file, read without this host's variables.
         folder: the run folder, which need not be shared. This host writes to ``hosts/HOST`` in it.
         host: the name under which the launcher expects this host.
         launcher: the launcher's address, in any form that ``candidates`` accepts.
         environment: the environment, with the run's token and certificates.
 
     Returns:
-        ``LEFT``, ``ORPHANED``, ``SIGNALLED``, ``REFUSED`` (wrong token or run file), or ``DUPLICATE`` if this host has
-        another agent. On Kubernetes an orphaned agent returns ``LEFT``, because its Job would replace a failed pod for ever.
+        ``LEFT``, ``ORPHANED``, ``SIGNALLED``, ``REFUSED`` (wrong token, run file or overrides), or ``DUPLICATE`` if this
+        host has another agent. On Kubernetes an orphaned agent returns ``LEFT``, because its Job would keep replacing a
+        failed pod.
     """
     with socket.socket(socket.AF_UNIX) as lock:
         try:  # The kernel frees an abstract name with its process, which no lock file on a shared disk can promise.
@@ -126,6 +128,9 @@ class _Service:
     ) -> None:
         self._run = run
         self._launcher = launcher
+        self._host_environment = environment
+        self._has_settings = False
+        environment = run_settings.without_settings(environment)
         bind = run.launch.env.get(BIND_VARIABLE, environment.get(BIND_VARIABLE))
         self._own_address = numeric(bind) if bind else ""
         self._security: Security = run.security.resolve(environment)
@@ -324,6 +329,12 @@ class _Service:
 
     def _take_state(self, state: pb.LauncherState) -> None:
         assert self._uplink is not None and self._uplink.route is not None
+        if not self._has_settings:  # They are taken once, so that a restarted rank gets what the others have.
+            try:
+                self._take_settings(state.settings)
+            except ConfigError as error:
+                self._departure.on_dismissal(REFUSED, str(error), self._heard_s)
+                return
         self._agent.calm = state.calm
         address = state.lighthouse
         self._departure.on_admission()
@@ -345,6 +356,12 @@ class _Service:
             self._publisher.submit(partial(self._publish, address))
         elif self._publisher.running_s > _PUBLISH_S:
             self._agent.lighthouse_address = address
+
+    def _take_settings(self, sent: Mapping[str, str]) -> None:
+        self._run = run_settings.resolved(self._run, sent, self._host_environment)
+        self._agent.use_settings(self._run)
+        self._departure.grace_s = leave_grace_s(self._run)
+        self._has_settings = True
 
     def _mark_admitted(self, file: Path) -> None:
         with contextlib.suppress(OSError):  # The launcher's next answer is the next try.
