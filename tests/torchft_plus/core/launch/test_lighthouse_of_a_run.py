@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import grpc
 import pytest
 from support.launching import eventually, launch
 
+from lighthouse import serving
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.core.barrier_service import BARRIER, BarrierAction
@@ -25,6 +28,7 @@ from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch.host.ports import PortPicker, ephemeral_start
+from torchft_plus.core.launch.own_lighthouse import lighthouse_process
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
@@ -45,6 +49,21 @@ def test_only_a_lighthouse_without_a_rival_may_drop_its_store(tmp_path, launch_k
     table = {"replicas": 2, "command": ["true"], "folder": str(tmp_path), **launch_keys}
     run = RunFile.from_document(tmp_path / "run.toml", {"launch": table})
     assert ("--optional-store" in LighthouseProcess(run, tmp_path, {}).command()) == is_optional
+
+
+def test_the_variables_of_a_shared_lighthouse_do_not_reach_the_launchers_own(tmp_path, monkeypatch):
+    (path := tmp_path / "run.toml").write_text('[launch]\nreplicas = 2\ncommand = ["true"]\n')
+    places = {"BIND": "0.0.0.0:7", "HTTP_BIND": "0.0.0.0:8", "STORE": "shared.sqlite"}
+    numbers = {"EXPECTED_REPLICAS": "9", "TIMEOUT_MS": "9", "HEARTBEAT_TIMEOUT_MS": "4000"}
+    environment = {f"TORCHFT_LIGHTHOUSE_{name}": text for name, text in (places | numbers).items()}
+    monkeypatch.setattr(lighthouse_process, "ChildProcess", start := Mock())
+    LighthouseProcess(RunFile.load(path, [], environment), tmp_path, environment).start()
+    command, inherited, _ = start.call_args.args
+    with patch.dict(os.environ, inherited):
+        options = serving.make_parser().read(command[command.index("lighthouse") + 1 :])
+    assert options.bind.startswith("127.0.0.1:") and options.http_bind == ""
+    assert options.store == str(tmp_path / "lighthouse.sqlite")
+    assert (options.expected_replicas, options.timeout_ms, options.heartbeat_timeout_ms) == (2, 60_000, 4000)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from lighthouse.common.event_schema import StoreState
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.cluster import ClusterOptions
+from torchft_plus.core.config.variables import OF_LIGHTHOUSE
 from torchft_plus.core.launch.cluster.incarnations import describe_exit
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.host.process import ChildProcess
@@ -70,7 +71,9 @@ class LighthouseProcess:
         self._folder = folder
         self._store = run.lighthouse.store or str(folder / "lighthouse.sqlite")
         self._is_store_optional = not (run.lighthouse.store or _may_get_rival(run.launch.cluster))
-        self._environment = {**environment, "TORCHFT_PLUS_EVENTS": str(folder / "events")}
+        # The launcher has resolved these variables into ``run``, or has decided that they do not apply.
+        inherited = {name: value for name, value in environment.items() if name not in OF_LIGHTHOUSE.values()}
+        self._environment = inherited | {"TORCHFT_PLUS_EVENTS": str(folder / "events")}
         # Another process could take a kernel-assigned port between a death and the restart.
         host, port = parse_address(
             run.lighthouse.bind or ("127.0.0.1:0" if run.launch.is_local else "0.0.0.0:0")
