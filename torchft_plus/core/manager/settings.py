@@ -142,6 +142,9 @@ class Settings(Options):
             raise SettingsError(
                 "MASTER_ADDR and MASTER_PORT are needed to find the other ranks of the group: launch the script with torchrun"
             )
+        if env.get("TORCHFT_PLUS_LAUNCHED"):
+            # The launcher watches, restarts and reports a group under its own name for it.
+            replica_id = env.get("REPLICA_ID") or replica_id
         # Digits at the end of a name are the group's index, and a group that has one waits for group 0.
         name = replica_id or env.get("REPLICA_ID") or f"replica_{uuid.uuid4().hex[:8]}_unnamed"
         try:

@@ -97,7 +97,8 @@ class Manager(NativeManager):
         store_addr, store_port: address of the group's store. Default: ``MASTER_ADDR`` and ``MASTER_PORT``.
         lighthouse_addr: "host:port" of the Lighthouse. Default: ``TORCHFT_LIGHTHOUSE``. Without either, a job of one
             group runs alone.
-        replica_id: name of this group, stable across restarts. Default: ``REPLICA_ID``, or else a random name.
+        replica_id: name of this group, stable across restarts. Default: ``REPLICA_ID``, or else a random name. Under
+            the launcher, ``REPLICA_ID`` overrides it.
         port: ignored (torchft compatibility). The Manager picks free ports.
         hostname: address to bind and advertise. Default: the interface that routes to the Lighthouse.
         checkpoint_transport: ignored (torchft compatibility). The Manager's own server transfers state.

@@ -47,6 +47,11 @@ def test_arguments_win_over_the_environment() -> None:
     assert settings.store_address == "h:1"
 
 
+def test_a_launched_group_has_the_launchers_name() -> None:
+    environment = {**LOCAL, "REPLICA_ID": "replica_1", "TORCHFT_PLUS_LAUNCHED": "1"}
+    assert resolve(environment, replica_id="train_ddp_1").replica_id == "replica_1"
+
+
 def test_each_start_is_a_new_incarnation_unless_the_launcher_names_it() -> None:
     assert resolve(LOCAL).incarnation != resolve(LOCAL).incarnation
     assert resolve({**LOCAL, "TORCHFT_PLUS_INCARNATION": "abc"}).incarnation == "abc"
