@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 from lighthouse.common import ownership
+from torchft_plus.core.config import ConfigError
 
 WARNING = (
     "WARNING: the run folder's mount lets every user of this machine change its files. If others use the machine, name"
@@ -24,3 +25,11 @@ def is_on_open_mount(folder: Path) -> bool:
             return bool(os.fstat(private.fileno()).st_mode & stat.S_IWOTH)
     except OSError:
         return False
+
+
+def refuse_secret(folder: Path, secret: str, advice: str) -> None:
+    """Raise ConfigError if a private file in ``folder`` could not hide ``secret``. ``advice`` avoids that file."""
+    if is_on_open_mount(folder):
+        raise ConfigError(
+            f"the mount of {folder} would show {secret} to every user: {advice}, or name a folder on another mount."
+        )

@@ -28,7 +28,7 @@ from torchft_plus.core.launch.backends.base import (
 from torchft_plus.core.launch.backends.scheduler_thread import SchedulerThread
 from torchft_plus.core.launch.backends.slurm_commands import STEP_OPTIONS, detach_step, query, without_job
 from torchft_plus.core.launch.backends.slurm_growth import RunJobs
-from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE, SlurmNodesBackend
+from torchft_plus.core.launch.backends.slurm_nodes import FOLDER_VARIABLE, SlurmNodesBackend, check_orders
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.host.main import leave_grace_s
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer
@@ -139,7 +139,9 @@ class SlurmBackend(CommandBackend):
 def make(context: BackendContext) -> Backend:
     """Create the backend of a run in one job, or else that of an allocation. Raises ConfigError."""
     if FOLDER_VARIABLE in context.environment:
-        return SlurmNodesBackend(Path(context.environment[FOLDER_VARIABLE]))
+        folder = Path(context.environment[FOLDER_VARIABLE])
+        check_orders(folder, context)
+        return SlurmNodesBackend(folder)
     launch = context.run.launch
     return SlurmBackend(
         launch.cluster.slurm_job,

@@ -29,8 +29,10 @@ from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
 from lighthouse.common.io_queue import IoQueue
+from lighthouse.common.security import TOKEN_VARIABLE
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
-from torchft_plus.core.launch.backends.base import AgentCommand, Backend
+from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch.backends.base import AgentCommand, Backend, BackendContext
 from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.cluster.fleet import Loss
 from torchft_plus.core.launch.policy.host_status import HostPhase, HostStatus
@@ -85,6 +87,14 @@ def read_addresses(folder: Path) -> dict[str, str]:
     return dict(
         re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", (folder / "nodes").read_text(), re.MULTILINE)
     )
+
+
+def check_orders(folder: Path, context: BackendContext) -> None:
+    """Raise ConfigError if an order would show a secret to other users. It omits the variables that the job inherits."""
+    if context.run.sets_variables:
+        open_mounts.refuse_secret(folder, "the values of launch.env", "export them before sbatch instead")
+    if context.environment.get(TOKEN_VARIABLE) != os.environ.get(TOKEN_VARIABLE):
+        open_mounts.refuse_secret(folder, "the run's token", f"export {TOKEN_VARIABLE} before sbatch")
 
 
 def remove_orders(folder: Path) -> None:

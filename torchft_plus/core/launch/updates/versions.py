@@ -21,6 +21,7 @@ from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.text_files import read_bounded
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.launch import open_mounts
 from torchft_plus.core.launch.host.rank_environment import preload_of
 from torchft_plus.core.launch.updates import project_files, version_site
 from torchft_plus.core.launch.updates.program import entry_point, option_without_path
@@ -42,8 +43,10 @@ def create(versions: Path, number: int, run: RunFile) -> None:
     """Copy the program of ``run``, whose paths are expanded and relative to the current folder, into a version's folder.
 
     Raises:
-        ConfigError: the command is not Python's, or the copy cannot be made.
+        ConfigError: the command is not Python's, or the copy cannot be made, or would show a secret.
     """
+    if run.sets_variables:
+        open_mounts.refuse_secret(versions.parent, "the values of launch.env", "turn launch.copy_code off")
     folder = versions / str(number)
     launch = run.launch
     module_command = (
