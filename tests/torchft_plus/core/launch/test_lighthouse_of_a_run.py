@@ -17,7 +17,7 @@ import grpc
 import pytest
 from support.launching import eventually, launch
 
-from lighthouse import serving
+from lighthouse import serving, tools
 from lighthouse.common.messages import Process
 from lighthouse.common.security import Security
 from lighthouse.core.barrier_service import BARRIER, BarrierAction
@@ -64,6 +64,17 @@ def test_the_variables_of_a_shared_lighthouse_do_not_reach_the_launchers_own(tmp
     assert options.bind.startswith("127.0.0.1:") and options.http_bind == ""
     assert options.store == str(tmp_path / "lighthouse.sqlite")
     assert (options.expected_replicas, options.timeout_ms, options.heartbeat_timeout_ms) == (2, 60_000, 4000)
+
+
+@pytest.mark.slow
+def test_the_folder_names_its_job_on_a_shared_lighthouse_while_the_run_lasts(tmp_path: Path) -> None:
+    run = launch(tmp_path, fault_tolerance='job_id = "mine"', FAKE_STEPS="4", FAKE_HOLD_AT="2")
+    eventually((run.folder / tools.ADDRESS_FILE).exists)
+    job_id = tools.COMMANDS["status"].parser().read([str(run.folder)]).job_id
+    run.release()
+    status, output = run.finish()
+    assert (status, job_id) == (0, "mine"), output
+    assert not (run.folder / tools.JOB_FILE).exists()
 
 
 @pytest.mark.slow
