@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from torchft_plus.core.config import RunFile
+from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.tools.commands.run_arguments import read_run_arguments
 from torchft_plus.tools.commands.running import COMMANDS
 
@@ -34,6 +34,11 @@ def test_the_private_file_of_a_batch_script_is_read(stored, tmp_path, monkeypatc
     exported = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
     environment = dict(entry.split("=", 1) for entry in exported.split("\0") if entry)
     assert variables_of_run(environment, monkeypatch) == stored["values"]
+
+
+def test_a_newer_format_is_refused(monkeypatch):
+    with pytest.raises(ConfigError, match="TORCHFT_PLUS_SECRET_ARGUMENTS has format version 99"):
+        variables_of_run({"TORCHFT_PLUS_SECRET_ARGUMENTS": '{"format": 99}'}, monkeypatch)
 
 
 def test_the_secret_of_a_manifest_is_read(stored, monkeypatch):

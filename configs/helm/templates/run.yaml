@@ -41,7 +41,7 @@ type: torchft-plus/run
 immutable: true
 stringData:
   run.toml: {{ toJson $runFile }}
-  arguments: {{ toRawJson .Values.secretArguments | toJson }}
+  arguments: {{ dict "arguments" .Values.secretArguments "format" 1 | toRawJson | toJson }}
 {{- end }}
 ---
 {{ include "head" (list . "v1" "ConfigMap" "run") }}

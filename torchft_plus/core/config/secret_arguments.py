@@ -10,10 +10,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, cast
 
+from lighthouse.common.formats import FormatError, check_format
 from torchft_plus.core.config.errors import ConfigError
 
 VARIABLE = "TORCHFT_PLUS_SECRET_ARGUMENTS"
-"""A JSON list of overrides, which precede those of the command line."""
+"""Overrides that precede those of the command line, as ``encoded`` writes them, or as a user's plain JSON list."""
+FORMAT = 1
 _OF_ONE = "--launch.env."
 
 
@@ -30,8 +32,8 @@ def mentions_env(text: str) -> bool:
 
 
 def encoded(arguments: Sequence[str]) -> str:
-    """Return the value of ``VARIABLE``."""
-    return json.dumps(list(arguments), separators=(",", ":"))
+    """Return the value of ``VARIABLE``. Batch scripts and Secrets store it, and the Helm chart writes the same."""
+    return json.dumps({"arguments": list(arguments), "format": FORMAT}, separators=(",", ":"))
 
 
 def decoded(text: str) -> list[str]:
@@ -40,6 +42,13 @@ def decoded(text: str) -> list[str]:
         words: Any = json.loads(text or "[]")
     except ValueError:
         words = None
+    if isinstance(words, dict):
+        stored = cast(dict[str, Any], words)
+        try:
+            check_format(VARIABLE, stored.get("format"), FORMAT)
+        except FormatError as error:
+            raise ConfigError(f"{error}.") from error
+        words = stored.get("arguments")
     if isinstance(words, list) and all(map(_is_whole_override, cast(list[Any], words))):
         return cast(list[str], words)
     raise ConfigError(
