@@ -18,11 +18,13 @@ from support.launching import DEADLINE_S, ROOT, eventually
 
 from torchft_plus.cli import main
 from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.front_ends import STARTUP_FOLDER
 from torchft_plus.core.config.secret_arguments import VARIABLE
 from torchft_plus.core.launch.backends.base import AgentCommand
 from torchft_plus.core.launch.host.rank_environment import rank_command
 from torchft_plus.tools.commands.run_arguments import read_run_arguments
 from torchft_plus.tools.commands.running import COMMANDS
+from torchft_plus.tools.verify import stock_job
 
 MARK = "pl4nted"
 VALUES = {
@@ -142,7 +144,25 @@ def test_an_agent_gets_them_and_those_of_workers_in_its_environment():
     assert MARK not in str([words, rank_command(run)])
     variable = command.host_environment()[VARIABLE]
     assert variables_of(words[words.index("agent") + 1 :], variable, "agent") == VALUES
-    assert workers in json.loads(variable)
+    assert workers in json.loads(variable)["arguments"]
+
+
+def test_the_stock_job_of_verify_gets_its_path_without_a_command_line(monkeypatch):
+    Path("show.py").write_text(
+        "import os\nprint(os.environ['PYTHONPATH'], os.environ['TORCHFT_PLUS_STOCK_JOB'])"
+    )
+    run = RunFile.load(Path("run.toml"), ["--launch.module=show", f"--launch.env.PYTHONPATH=/{MARK}"])
+    commands = []
+
+    def without_torchrun(command, popen=subprocess.Popen, **options):
+        commands.append(command)
+        assert options["env"]["PYTHONPATH"] == f"/{MARK}", "torchrun itself is not patched"
+        return popen(command[command.index("--nproc-per-node=1") + 1 :], **options)
+
+    monkeypatch.setattr(subprocess, "Popen", without_torchrun)
+    stock_job.run_torchrun(run, {}, Path("log"), DEADLINE_S)
+    assert Path("log").read_text() == f"{STARTUP_FOLDER}:/{MARK} 1\n"
+    assert MARK not in str(commands)
 
 
 @pytest.mark.parametrize(

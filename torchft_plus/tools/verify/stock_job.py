@@ -22,6 +22,10 @@ from torchft_plus.core.process.recorder_notes import NOTES
 from torchft_plus.core.process.verify_orders import STOCK_VARIABLE, Marks
 from torchft_plus.tools.verify.training_trace import TrainingTrace, read_notes, trace_of
 
+_RANK_PATH = "PYTHONPATH_OF_RANKS"
+"""torchrun itself must not be patched. The path may be a value of ``launch.env``, so it stays off the command line."""
+_WITH_RANK_PATH = f"import os, sys; os.environ['PYTHONPATH'] = os.environ.pop({_RANK_PATH!r}); os.execvp(sys.argv[1], sys.argv[1:])"
+
 
 def has_stock_job(run: RunFile) -> bool:
     """Return whether the program is known that ``run`` should equal."""
@@ -55,13 +59,13 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
     launch = run.launch
     environment = {**os.environ, **launch.env, **variables}
     groups = stock_groups(run)
-    # torchrun itself must not be patched.
-    of_ranks = patching_path(environment) | {STOCK_VARIABLE: str(launch.ranks_per_replica)}
+    environment[_RANK_PATH] = patching_path(environment)["PYTHONPATH"]
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
     command += [f"--nproc-per-node={groups * launch.ranks_per_replica}"]
     if launch.shared_gpus:
         command += [sys.executable, "-m", sharing.__name__, str(launch.shared_gpus)]
-    command += ["env", *(f"{name}={value}" for name, value in of_ranks.items()), *rank_command(run)]
+    command += [sys.executable, "-I", "-S", "-c", _WITH_RANK_PATH]
+    command += ["env", f"{STOCK_VARIABLE}={launch.ranks_per_replica}", *rank_command(run)]
     with log.open("wb") as output:
         process = subprocess.Popen(
             command,
