@@ -306,6 +306,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "steps_per_commit": int,
         "digests_expected": bool,
         "adopted": bool,
+        "run_id": str | None,
         "accepted": _LIST | None,
         "placed": _DICT | None,
         "chaos": _LIST | None,

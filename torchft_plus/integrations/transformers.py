@@ -846,7 +846,15 @@ class FaultTolerantMixin(HubUploads):
                 )
             self._progress = self._read_progress(folder)
 
-        return self._job.storage.resume(check, find, parent, named, checkpoint_folder.head_in, _step_in_name)
+        return self._job.storage.resume(
+            check,
+            find,
+            parent,
+            named,
+            checkpoint_folder.head_in,
+            _step_in_name,
+            [os.fspath(self.args.output_dir)],
+        )
 
     def _read_progress(self, folder: Path) -> dict[str, Any]:
         """Return the progress in an intact checkpoint. The stock Trainer's has none."""

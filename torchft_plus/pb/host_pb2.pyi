@@ -100,7 +100,7 @@ class HostReport(_message.Message):
     def __init__(self, hello: _Optional[_Union[HostHello, _Mapping]] = ..., lines: _Optional[_Iterable[_Union[EventLine, _Mapping]]] = ..., first_line: _Optional[int] = ..., incarnations: _Optional[_Iterable[_Union[IncarnationState, _Mapping]]] = ..., all_incarnations: bool = ..., sent_s: _Optional[float] = ..., checks: _Optional[_Iterable[_Union[CheckResult, _Mapping]]] = ...) -> None: ...
 
 class StartIncarnation(_message.Message):
-    __slots__ = ("incarnation", "replica_index", "host_rank", "slot", "master_host", "master_port", "number", "predecessor", "dead_rank", "version", "canary", "replaces", "fault_step")
+    __slots__ = ("incarnation", "replica_index", "host_rank", "slot", "master_host", "master_port", "number", "predecessor", "dead_rank", "version", "canary", "replaces", "fault_step", "run_id")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     REPLICA_INDEX_FIELD_NUMBER: _ClassVar[int]
     HOST_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,7 @@ class StartIncarnation(_message.Message):
     CANARY_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     FAULT_STEP_FIELD_NUMBER: _ClassVar[int]
+    RUN_ID_FIELD_NUMBER: _ClassVar[int]
     incarnation: str
     replica_index: int
     host_rank: int
@@ -127,7 +128,8 @@ class StartIncarnation(_message.Message):
     canary: bool
     replaces: str
     fault_step: int
-    def __init__(self, incarnation: _Optional[str] = ..., replica_index: _Optional[int] = ..., host_rank: _Optional[int] = ..., slot: _Optional[int] = ..., master_host: _Optional[str] = ..., master_port: _Optional[int] = ..., number: _Optional[int] = ..., predecessor: _Optional[str] = ..., dead_rank: _Optional[int] = ..., version: _Optional[int] = ..., canary: bool = ..., replaces: _Optional[str] = ..., fault_step: _Optional[int] = ...) -> None: ...
+    run_id: str
+    def __init__(self, incarnation: _Optional[str] = ..., replica_index: _Optional[int] = ..., host_rank: _Optional[int] = ..., slot: _Optional[int] = ..., master_host: _Optional[str] = ..., master_port: _Optional[int] = ..., number: _Optional[int] = ..., predecessor: _Optional[str] = ..., dead_rank: _Optional[int] = ..., version: _Optional[int] = ..., canary: bool = ..., replaces: _Optional[str] = ..., fault_step: _Optional[int] = ..., run_id: _Optional[str] = ...) -> None: ...
 
 class StartWorker(_message.Message):
     __slots__ = ("incarnation", "pool", "index", "slot", "number")

@@ -29,8 +29,6 @@ FILE = "launch.json"
 FORMAT = 1
 CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
 """The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
-CHAIN_VARIABLE = "TORCHFT_PLUS_CHAIN"
-"""Set in a batch job, whose next start continues an unfinished launch."""
 _RECORD_S = 10.0
 """The wait for the record, in an agent that the user has started. Then it reads the present run file."""
 _COMMAND_KEYS = ("command", "expand_command")

@@ -138,6 +138,7 @@ class Supervisor:
         backlog: What an earlier launcher left for this run, if there was one.
         chaos: The faults to inject. Defaults to those of the run file.
         is_stock_job: The program is not meant to create a Manager.
+        run_id: The result of ``run_id.of_launch``, or the one that an earlier launcher of this launch has logged.
 
     Raises:
         ConfigError: The run file's hosts cannot be obtained.
@@ -153,11 +154,13 @@ class Supervisor:
         backlog: Backlog,
         chaos: Schedule | None = None,
         is_stock_job: bool = False,
+        run_id: str = "",
     ) -> None:
         history = backlog.history
         self._history = history
         self._run = run
         self._is_stock_job = is_stock_job
+        self._run_id = run_id
         self._observer = observer
         self._backlog = backlog
         self._signals = StopSignals()
@@ -199,7 +202,7 @@ class Supervisor:
         self._outage = OutageWatch(table.outage_limit_ms, table.busy_timeout_ms)
 
         self._incarnations = Incarnations(
-            run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version
+            run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version, run_id
         )
         self._state = RunState(run, history, saved, self._fleet, self._incarnations, self._log, self._clock)
         self._attach_parts(folder, chaos)
@@ -308,6 +311,7 @@ class Supervisor:
             steps_per_commit=run.fault_tolerance.steps_per_commit,
             digests_expected=bool(run.fault_tolerance.digest_every) and run.launch.replicas > 1,
             adopted=bool(self._history.hosts),
+            run_id=self._run_id,
             accepted=sorted(run.fault_tolerance.accepted()),
             placed={name: list(group.hosts) for name, group in self._incarnations.current.items()},
             chaos=[describe(entry) for entry in self._faults.entries],

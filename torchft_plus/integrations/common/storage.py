@@ -21,6 +21,7 @@ from torchft_plus.core.manager.job.folders.staging import (
 )
 from torchft_plus.core.manager.job.resuming.loading import damage_of
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, load_or_rely, resume
+from torchft_plus.core.manager.job.resuming.run_checkpoints import folder_around
 from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
 from torchft_plus.core.manager.job.saves.storage import LocalStorage
@@ -181,6 +182,7 @@ class Storage:
         named: str | None = None,
         head_in: Callable[[str], Head] | None = None,
         step_of: Callable[[str], int | None] = lambda checkpoint: None,
+        outputs: Iterable[str] = (),
     ) -> str | None:
         """Load the first usable checkpoint, and return it. Return None if there is none, or the peers' state is needed.
 
@@ -190,6 +192,7 @@ class Storage:
             folder: where the script looks for its newest checkpoint, unless it has named one.
             named, head_in: see ``Format``.
             step_of: returns the step of a damaged checkpoint, if that can be told.
+            outputs: the folders in which the script will save, as far as they are known.
         """
         services = self._services
 
@@ -215,9 +218,9 @@ class Storage:
                 self.warn(f"{problem}, so training starts from step 0")
             return chosen
 
-        result = resume(
-            services.resuming.run_checkpoints, Format(load_newest, list_checkpoints, named, head_in)
-        )
+        beside = [*outputs, *folder_around(named)] if named else []
+        checkpoints = Format(load_newest, list_checkpoints, named, head_in, beside=lambda _: beside)
+        result = resume(services.resuming.run_checkpoints, checkpoints)
         self.from_peers = isinstance(result, FromPeers)
         return None if isinstance(result, FromPeers) else result
 

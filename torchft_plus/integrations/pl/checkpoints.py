@@ -302,8 +302,12 @@ class Checkpointing(_Base):
         savers = self._savers
         folder = Path(savers[0].dirpath or "") if savers and not path else None
         named = str(path) if path and not own else None
+        # The next launch may get another version of the logger.
+        outputs = [
+            re.sub(r"/version_\d+/checkpoints$", "", str(one.dirpath)) for one in savers[:1] if one.dirpath
+        ]
         chosen = storage.resume(
-            load, lambda: own or _last_checkpoints(savers), folder, named, head_in, step_in
+            load, lambda: own or _last_checkpoints(savers), folder, named, head_in, step_in, outputs
         )
         if chosen is None:
             _forget_checkpoint(connector)

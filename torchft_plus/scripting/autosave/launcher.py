@@ -25,6 +25,7 @@ from torchft_plus.core.manager.job.saves.backlog import ends_within, start_readi
 from torchft_plus.core.process.autosave_layout import FORMAT, OWNER, RECORD, SUBFOLDER, SUSPECT, parse
 from torchft_plus.core.process.command import SCRIPT, Command
 from torchft_plus.core.process.named_files import named_files
+from torchft_plus.core.process.own_saves import CHAIN_VARIABLE, RUN_ID_VARIABLE
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.scripting.autosave.identity import TO_CONTINUE, Identity, changes_between, identity_of
 
@@ -114,10 +115,10 @@ class _Folder:
         record = self._read(RECORD)
         environment = {**os.environ, **run.launch.env}
         accepted = run.fault_tolerance.accepted()
-        chain = environment.get("TORCHFT_PLUS_CHAIN")
-        is_own_chain = bool(chain) and record.get("launch") == chain
+        name = environment.get(RUN_ID_VARIABLE) or environment.get(CHAIN_VARIABLE)
+        is_own = bool(name) and record.get("launch") == name
         command = run.launch.command
-        if not record or not command or Code.AUTOSAVE_OF_OTHER_JOB in accepted or is_own_chain:
+        if not record or not command or Code.AUTOSAVE_OF_OTHER_JOB in accepted or is_own:
             return "", []
         kind, start = entry_point(command)
         if kind == "unknown" or not os.path.basename(command[0]).startswith("python"):

@@ -28,9 +28,9 @@ from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.start.same_program import launch_refusal
 from torchft_plus.core.process.command import Command
-from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.core.process.loaded_program import fingerprint, numbers_in_sources
 from torchft_plus.core.process.named_files import named_files
+from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.model.registry import StateRegistry
 from torchft_plus.scripting.autosave.evidence import (
@@ -98,13 +98,13 @@ class ResumeProof:
     def __init__(self, job: JobServices, place: str) -> None:
         self._job = job
         self._place = place
-        self._launch = os.environ.get("TORCHFT_PLUS_CHAIN") or launch_id()
+        self._launch = run_name()
         self.identity = Identity([], {}, {})
         self._start: Start | None = None
         self._old: Record | None = None
         """The record that this process has found, until its first commit."""
         self._is_same_launch = False
-        """This launch, or its chain, wrote that record. Only a certain difference then stops the job."""
+        """This run wrote that record. Only a certain difference then stops the job."""
         self._changes = Changes()
         self._has_other_seed = False
         self._due_settings: list[str] = []

@@ -23,6 +23,7 @@ from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.procedure import Format, FromPeers, resume
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
+from torchft_plus.core.manager.job.resuming.run_checkpoints import folder_around
 from torchft_plus.core.manager.job.saves.calls import RunningSave
 from torchft_plus.core.manager.job.saves.storage_errors import SaveDeclined, retried
 from torchft_plus.core.manager.job.services import JobServices, RunsJob, job_of
@@ -441,20 +442,30 @@ class ScriptCheckpoints(StepObserver):
             job.peers.report_presence()  # The barrier service can then tell a pause from a death, even before the first save.
         search = Search(job, place, register)
 
-        def probe() -> bool:
-            """Return whether the location may be one checkpoint. Each rank lists its own files later."""
-            return place.looks_named() or not place.listing()
+        def probe() -> str:
+            """Return whether the location is "one" checkpoint, has "several", or is "empty". Each rank lists its files later."""
+            if place.looks_named():
+                return "one"
+            if place.listing():
+                return "several"
+            return "one" if place.named_file() else "empty"
 
-        def choose(replacements: list[str], _: bool) -> _Choice:
+        def choose(replacements: list[str], _: str) -> _Choice:
             left = None if place.looks_named() else self._find_unrequested(place, register)
             newer = self._find_replacement(replacements, register)
             return _Choice(newer or left or search.run(), newer is not None, left is not None)
 
         silence = f"{place.name} does not answer, so load_checkpoint() has loaded nothing"
-        choice = resume(
-            job.resuming.run_checkpoints,
-            Format(choose, probe, place.name, head_in, silence, may_be_named=bool),
+        checkpoints = Format(
+            choose,
+            probe,
+            place.name,
+            head_in,
+            silence,
+            may_be_named=lambda kind: kind != "several",
+            beside=lambda kind: folder_around(os.fspath(folder)) if kind == "one" else [],
         )
+        choice = resume(job.resuming.run_checkpoints, checkpoints)
         if isinstance(choice, FromPeers):
             self._is_first = False
             self._has_left_to_peers = True

@@ -110,7 +110,7 @@ class Disk(StepObserver):
         """Record the checkpoint that the user has named. Call with ``load_step``, also in a group that loads nothing."""
         port = self._context.port.checkpoints
         if port is not None and step != -1 and dist.get_rank() == 0:
-            self._run_checkpoints.begin_with(port.path_of(step))
+            self._run_checkpoints.begin_with(port.path_of(step), [port.folder])
 
     def load(self, step: int) -> bool:
         """Load the checkpoint of ``step``, or a newer one of this run. For -1, load the current history's newest intact one.
@@ -127,6 +127,7 @@ class Disk(StepObserver):
             find=partial(_listing, port),
             named=None if step == -1 else port.path_of(step),
             head_in=head_in,
+            beside=lambda _: [port.folder],
         )
         try:
             return resume(self._run_checkpoints, checkpoints) is True

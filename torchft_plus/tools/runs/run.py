@@ -33,7 +33,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.backends import BACKENDS, BackendTraits
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import escape
-from torchft_plus.core.launch import deadlines, launch_record, open_mounts
+from torchft_plus.core.launch import deadlines, launch_record, open_mounts, run_id
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.view import View
@@ -45,6 +45,7 @@ from torchft_plus.core.launch.supervisor import LighthouseFailed, RunResult, Sup
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
 from torchft_plus.core.process import launch_file
+from torchft_plus.core.process.own_saves import CHAIN_VARIABLE
 from torchft_plus.titan.display import Figures, LogPlace
 from torchft_plus.tools.runs.check import check
 
@@ -149,7 +150,7 @@ def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -
     """Like ``supervise``, but return the verdict."""
     folder = folder_of(for_launcher(run_file, environment))
     run_file = replace(run_file, launch=replace(run_file.launch, folder=escape(str(folder))))
-    return verdict_of(supervise(run_file, environment, console), folder)
+    return verdict_of(supervise(run_file, environment, console, may_be_restart=True), folder)
 
 
 def launch(
@@ -179,11 +180,13 @@ def supervise(
     chaos: Schedule | None = None,
     *,
     is_stock_job: bool = False,
+    may_be_restart: bool = False,
 ) -> Summary | None:
     """Run a run file to its end and display it. Return the summary, or None if the Lighthouse did not start.
 
     ``chaos`` replaces the file's faults, and leaves the verdict to the caller. With ``is_stock_job`` the program is not
-    meant to create a Manager, so nothing is said about its steps.
+    meant to create a Manager, so nothing is said about its steps. With ``may_be_restart`` the launch may continue an
+    earlier one of the same submission, which a trial never does.
 
     Raises:
         ConfigError: The run file or the machine is unfit. Nothing was started.
@@ -221,7 +224,13 @@ def supervise(
         environment |= launch_file.variables(run_file.path, run_file.text)
         if bind := run_file.launch.http_bind:
             view.page = LauncherPage(bind, run_file.fault_tolerance.job_id, security)
-        supervisor = Supervisor(run_file, folder, environment, view, security, backlog, chaos, is_stock_job)
+        if history.description is not None:
+            own_id = history.description.text("run_id")
+        else:
+            own_id = run_id.of_launch(run_file, environment) if may_be_restart else ""
+        supervisor = Supervisor(
+            run_file, folder, environment, view, security, backlog, chaos, is_stock_job, own_id
+        )
     except ConfigError:
         if view.page is not None:
             view.page.close()
@@ -250,7 +259,7 @@ def supervise(
     except LighthouseFailed as error:
         console.print(Text(str(error)), soft_wrap=True)
         return None
-    may_continue = launch_record.CHAIN_VARIABLE in environment and not outcome.summary.finished
+    may_continue = CHAIN_VARIABLE in environment and not outcome.summary.finished
     if not (outcome.is_handed_over or may_continue):
         launch_record.remove_secrets(folder, run_file)
     if folders := history.record.autosave_folders:

@@ -9,7 +9,13 @@ import torch
 from lighthouse.server.threaded import LighthouseServer
 from torchft_plus import GracefulExit, Head, Manager, prepare
 from torchft_plus.core.manager.job.resuming.named_start import OwnSaves
-from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, own_saves_folder
+from torchft_plus.core.manager.job.resuming.run_checkpoints import folder_around
+from torchft_plus.core.process.own_saves import (
+    FIRST_START_VARIABLE,
+    OWN_SAVES_VARIABLE,
+    RUN_ID_VARIABLE,
+    own_saves_folder,
+)
 
 
 def start(source, output, stop, habit=""):
@@ -83,6 +89,56 @@ def test_the_list_serves_only_its_run_and_its_name(named, tmp_path, monkeypatch)
         assert start(named, named.parent, 0) == 2
     (tmp_path / "own/replica_0.json").write_text("[" * 2_000_000)
     assert start(named, named.parent, 0) == 2
+
+
+def test_a_restart_on_other_machines_continues_and_a_new_submission_goes_back(named, tmp_path, monkeypatch):
+    def launch(run_id, stop):
+        shutil.rmtree(tmp_path / "own", ignore_errors=True)
+        monkeypatch.setenv(RUN_ID_VARIABLE, run_id)
+        monkeypatch.setenv(FIRST_START_VARIABLE, "1")
+        return start(named, named.parent, stop)
+
+    assert [launch("first", 5), launch("first", 7), launch("first", 0), launch("second", 0)] == [2, 4, 6, 2]
+
+
+@pytest.mark.parametrize(("max_restarts", "expected"), [("3", ["/step-4"]), ("0", [])])
+def test_a_list_lasts_as_long_as_the_torchrun_that_restarts(tmp_path, monkeypatch, max_restarts, expected):
+    def own_saves(torchrun, attempt):
+        monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", f"{tmp_path}/{torchrun}/attempt_{attempt}/0/error.json")
+        return OwnSaves("/named", "replica_0")
+
+    monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", max_restarts)
+    heads = {"/step-4": Head(4, 1)}
+    own_saves("none_a", 0).add("/step-4", Head(4, 1))
+    assert own_saves("none_a", 1).newest(heads.get) == expected
+    assert own_saves("none_b", 1).newest(heads.get) == []
+
+
+def test_one_lasting_folder_is_enough_for_the_list(tmp_path, monkeypatch):
+    (tmp_path / "unwritable").touch()
+    folders = [str(tmp_path / "unwritable"), f"memory://{tmp_path.name}/out", str(tmp_path / "lost")]
+    heads = {"/step-4": Head(4, 1)}
+    OwnSaves("/named", "replica_0", folders).add("/step-4", Head(4, 1))
+    assert not (tmp_path / "lost").exists(), "a run without an id has changed the folder of its checkpoint"
+    monkeypatch.setenv(RUN_ID_VARIABLE, "run")
+    own = OwnSaves("/named", "replica_0", folders)
+    own.add("/step-4", Head(4, 1))
+    own._storing.result(60)
+    shutil.rmtree(tmp_path / "lost")
+    assert OwnSaves("/named", "replica_1", folders).newest(heads.get) == ["/step-4"]
+
+
+@pytest.mark.parametrize(
+    ("named", "expected"),
+    [
+        ("/out/step-2/", ["/out"]),
+        ("s3://bucket/out/last.ckpt", ["s3://bucket/out"]),
+        ("s3://bucket/", []),
+        ("https://example.org/models/base.ckpt", []),
+    ],
+)
+def test_the_folder_around_a_checkpoint(named, expected):
+    assert folder_around(named) == expected
 
 
 def test_a_file_counts_with_the_step_that_it_holds(tmp_path, monkeypatch):

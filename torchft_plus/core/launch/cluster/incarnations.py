@@ -121,6 +121,7 @@ class Incarnations:
         report_exit: Called once for each incarnation that has definitely ended.
         version_for: Returns the version of a group's new incarnation, and whether it is a canary. Its second argument
             says whether the incarnation runs beside the current one.
+        run_id: Passed to the ranks. See ``core/launch/run_id.py``.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class Incarnations:
         log: EventLog,
         report_exit: Callable[[Process], None],
         version_for: Callable[[str, bool], tuple[int, bool]],
+        run_id: str = "",
     ) -> None:
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
@@ -141,6 +143,7 @@ class Incarnations:
         self._log = log
         self._report_exit = report_exit
         self._version_for = version_for
+        self._run_id = run_id
         self._all: dict[str, Incarnation] = {}
         """By id, the incarnations whose reports count. A host that reports any other is told to discard it."""
         self._changed: dict[Incarnation, None] = {}
@@ -301,6 +304,7 @@ class Incarnations:
             predecessor=predecessor,
             dead_rank=dead_rank,
             fault_step=fault_step,
+            run_id=self._run_id,
         )
         if incarnation.origin == "successor":
             incarnation.start.replaces = self.current[incarnation.replica_id].id

@@ -290,6 +290,7 @@ class HostAgent:
             replica_index=order.replica_index,
             replaces=order.replaces,
             fault_step=order.fault_step,
+            run_id=order.run_id,
             is_first=order.number == 1,
             slot=order.slot,
             incarnation=order.incarnation,

@@ -31,7 +31,7 @@ from torchft_plus.core.process import (
     version,
 )
 from torchft_plus.core.process.launch_id import launch_of
-from torchft_plus.core.process.own_saves import FIRST_START_VARIABLE
+from torchft_plus.core.process.own_saves import FIRST_START_VARIABLE, RUN_ID_VARIABLE
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
 
@@ -68,6 +68,8 @@ class Place:
     """The step after which the group's program has crashed or hung, or 0."""
     is_first: bool = False
     """Whether this is the group's first incarnation."""
+    run_id: str = ""
+    """The launcher's, which replaces any that the host has."""
 
 
 def with_own_python(command: Sequence[str]) -> list[str]:
@@ -192,6 +194,7 @@ def rank_environment(base: Mapping[str, str], run: RunFile, place: Place, rank: 
         # torchft's scripts split their data by this index, and take 0 without it.
         "REPLICA_GROUP_ID": str(place.replica_index),
         "TORCHFT_PLUS_EVENTS": str(place.events_folder),
+        RUN_ID_VARIABLE: place.run_id,
         **incarnation_variables(place),
         **({succession.VARIABLE: place.replaces} if place.replaces else {}),
         **({FAULT_STEP_VARIABLE: str(place.fault_step)} if place.fault_step else {}),

@@ -17,10 +17,11 @@ from support.checkpoint_jobs import lone_job, plain_weights, run_all
 from support.storage_faults import fail_requests, retry_quickly, truncate
 from torch.distributed.checkpoint.api import CheckpointException
 
+from lighthouse.common import ownership
 from lighthouse.common.formats import FormatError
 from lighthouse.common.messages import Head
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
-from torchft_plus.core.manager.job.resuming import loading, run_checkpoints
+from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.resuming.fallback import cost_of
 from torchft_plus.core.manager.job.resuming.loading import newest_usable
 from torchft_plus.core.manager.job.resuming.run_checkpoints import OwnSaves, RunCheckpoints, StartingGroup
@@ -268,16 +269,16 @@ def test_a_named_checkpoint_is_not_taken_while_a_newer_one_may_exist(tmp_path, m
 
 def test_a_save_does_not_wait_for_a_run_folder_that_hangs(tmp_path, monkeypatch):
     answers, written = threading.Event(), threading.Semaphore(0)
-    write = run_checkpoints.write_own
+    write = ownership.write_own
 
-    def write_late(path, text):
+    def write_late(*arguments):
         answers.wait()
-        write(path, text)
+        write(*arguments)
         written.release()
 
     monkeypatch.setenv(OWN_SAVES_VARIABLE, str(tmp_path))
     monkeypatch.setattr(deadlines, "CHECKPOINT_BACKUP_S", 0)
-    monkeypatch.setattr(run_checkpoints, "write_own", write_late)
+    monkeypatch.setattr(ownership, "write_own", write_late)
     heads = {"/step-2": Head(2, 1), "/step-4": Head(4, 1)}
     own = OwnSaves("/named", "replica_0")
     for path, head in heads.items():

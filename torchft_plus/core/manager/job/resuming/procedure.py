@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -44,6 +44,8 @@ class Format[T]:
         asks_peers_first: nothing is read if other groups hold the state. Otherwise the checkpoint is read if possible,
             because a script or a framework may take things from it that peers do not send.
         may_be_named: gets the result of ``find``, and returns False if ``named`` is a folder of checkpoints after all.
+        beside: gets the same, and returns the folders of checkpoints that a restart on other machines will see too. The
+            list of the replacements is kept in them.
     """
 
     load: Callable[[list[str], Any], T]
@@ -53,6 +55,7 @@ class Format[T]:
     silence: str = f"{_STORAGE} does not answer"
     asks_peers_first: bool = False
     may_be_named: Callable[[Any], bool] = lambda found: True
+    beside: Callable[[Any], Sequence[str]] = lambda found: ()
 
 
 class FromPeers(Enum):
@@ -82,7 +85,7 @@ def resume[T](run_checkpoints: RunCheckpoints, checkpoints: Format[T]) -> T | Fr
         newer: list[str] = []
         if checkpoints.head_in is not None:
             named = checkpoints.named if checkpoints.may_be_named(found) else None
-            newer = run_checkpoints.replacements(named, checkpoints.head_in)
+            newer = run_checkpoints.replacements(named, checkpoints.head_in, checkpoints.beside(found))
         return checkpoints.load(newer, found)
 
     group.restore()  # The script may have cleared its output folder since this process started.

@@ -3,7 +3,7 @@
 | Record | Lists | Lasts |
 | --- | --- | --- |
 | the checkpoint backup | complete saves, to put them back if a starting script removes them | as long as the run folder |
-| ``OwnSaves`` | the saves that were asked for since a named checkpoint | for a run, or a SLURM chain |
+| ``OwnSaves`` | the saves that were asked for since a named checkpoint | for a run, through all its automatic restarts |
 | the autosave's ``job.json`` | a framework's last checkpoints | across launches, until the job is complete |
 
 Steps and times cannot tell this run's checkpoints from those of an earlier run that the user has rolled back. And a save
@@ -20,17 +20,17 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from lighthouse.common import strict_paths
 from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.formats import check_format
 from lighthouse.common.messages import Head
-from lighthouse.common.ownership import write_own
+from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.resuming.loading import MISMATCHES, damage_of
 from torchft_plus.core.manager.job.saves.hidden_errors import read_through, revealing_errors
+from torchft_plus.core.manager.job.saves.storage import Storage, storage_at
 from torchft_plus.core.manager.job.saves.storage_errors import (
     StorageUnavailable,
     is_failure,
@@ -39,7 +39,8 @@ from torchft_plus.core.manager.job.saves.storage_errors import (
     retried,
 )
 from torchft_plus.core.process import deadlines
-from torchft_plus.core.process.own_saves import OWN_SAVES_VARIABLE, begins_run, run_name
+from torchft_plus.core.process.command import digest
+from torchft_plus.core.process.own_saves import begins_run, local_list_folder, run_id, run_name
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.core.state.errors import StateError
 
@@ -107,22 +108,22 @@ class RunCheckpoints:
         self.has_loaded_noted = False
         """Whether a checkpoint has passed ``require_noted``."""
 
-    def replacements(self, named: str | None, head_in: Callable[[str], Head | None]) -> list[str]:
+    def replacements(
+        self, named: str | None, head_in: Callable[[str], Head | None], beside: Sequence[str] = ()
+    ) -> list[str]:
         """Return the checkpoints to try in place of ``named``, newest first. Call on all ranks. See ``Format``."""
         self.forget_named()
         if named is None:
             return []
 
         def find() -> list[str]:
-            own = self.begin_with(named)
+            own = self.begin_with(named, beside)
             try:
                 own.read()
             except OSError as error:
-                if begins_run() or self.group.peers_hold_state():
+                if (begins_run() and not run_id()) or self.group.peers_hold_state():
                     return []
-                raise OSError(
-                    f"the list of this run's saves in {own.folder} cannot be read ({error})"
-                ) from error
+                raise OSError(f"the list of this run's saves cannot be read ({error})") from error
             if own.is_empty or self.group.peers_hold_state():
                 return []
             paths = own.newest(head_in, self._skip)
@@ -135,9 +136,9 @@ class RunCheckpoints:
 
         return self.group.ask_leader(find)
 
-    def begin_with(self, named: str) -> OwnSaves:
+    def begin_with(self, named: str, beside: Sequence[str] = ()) -> OwnSaves:
         """List the run's saves from now on, because they replace the checkpoint ``named``. Call on rank 0."""
-        self.own_saves = OwnSaves(named, self.group.replica_id)
+        self.own_saves = OwnSaves(named, self.group.replica_id, beside)
         return self.own_saves
 
     def forget_named(self) -> None:
@@ -186,29 +187,27 @@ class _ListedSave(NamedTuple):
 class OwnSaves:
     """The saves of a run that began with the checkpoint ``named``, as rank 0 of the group ``replica_id`` knows them.
 
-    The list lies in the run folder, which no step may need. So other threads read and write it.
+    The list lies in the run folder. A run that may outlast that folder has a copy in each of the folders of checkpoints
+    ``beside``. No step may need either, so other threads read and write them.
     """
 
-    def __init__(self, named: str, replica_id: str) -> None:
+    def __init__(self, named: str, replica_id: str, beside: Sequence[str] = ()) -> None:
         self.named = _absolute(named)
-        self.folder = os.environ.get(OWN_SAVES_VARIABLE, "")
+        own = f"{OWN_FOLDER}/own-saves/{digest(json.dumps([run_name(), self.named]))}"
+        self._copies = [os.path.join(folder, own) for folder in dict.fromkeys(beside) if run_id()]
+        self._folders = [*self._copies, *filter(None, [local_list_folder()])]
         self._replica_id = replica_id
         self._earlier: list[_ListedSave] | None = None
         """What earlier processes have listed, newest first. None until that has been read."""
         self._added: list[_ListedSave] = []
         self._withdrawn: frozenset[str] = frozenset()
         self._storing: Future[None] | None = None
-        self._lock = threading.Lock()
-        """Held while the folder is read or written."""
+        self._locks = {folder: threading.Lock() for folder in self._folders}
+        """Each is held while its folder is written."""
 
     def read(self) -> None:
-        """Read what earlier processes have listed. Raise OSError if the folder fails, or does not answer in time."""
-
-        def read() -> object:
-            with self._lock:
-                return self._saves()
-
-        reading = start_reading(read)
+        """Read what earlier processes have listed. Raise OSError if a folder fails, or does not answer in time."""
+        reading = start_reading(self._saves)
         if not ends_within(reading, deadlines.LISTING_S):
             raise TimeoutError("no answer")
         reading.result()
@@ -254,20 +253,21 @@ class OwnSaves:
         return written
 
     def _saves(self) -> list[_ListedSave]:
-        """Return all, newest first. The first call that succeeds reads the folder."""
+        """Return all, newest first. The first call that succeeds reads the folders."""
         if self._earlier is None:
-            files = strict_paths.glob(Path(self.folder), "*.json") if self.folder else ()
-            found = {save for file in files for save in self._read(file)}
+            # A new launch needs only the copies, so that it can start while its run folder fails.
+            folders = self._copies if run_id() and begins_run() else self._folders
+            found = {save for folder in folders for save in self._read_folder(folder)}
             self._earlier = sorted(found, key=lambda save: (save.head.order, save.path), reverse=True)
         earlier = (save for save in self._earlier if save.path not in self._withdrawn)
         return list(dict.fromkeys([*self._added, *earlier]))
 
     def _store(self) -> None:
-        """Write the list as it is when the folder answers. Wait briefly, unless an earlier write still does."""
+        """Write the list as it is when the folders answer. Wait briefly, unless an earlier write still does."""
 
-        def write() -> None:
+        def write_into(folder: str) -> None:
             try:
-                with self._lock:
+                with self._locks[folder]:
                     rows = [[head.step, head.quorum_id, path] for head, path in self._saves()[:_KEPT]]
                     content = {
                         "format_version": FORMAT,
@@ -275,23 +275,39 @@ class OwnSaves:
                         "named": self.named,
                         "saves": rows,
                     }
-                    os.makedirs(self.folder, exist_ok=True)
-                    write_own(Path(self.folder, f"{self._replica_id}.json"), json.dumps(content))
+                    storage, root = storage_at(folder)
+                    storage.write_record(f"{root}/{self._replica_id}.json", json.dumps(content).encode())
             except OSError as error:
                 logger.warning("a restart of all groups may go back to %s: %s", self.named, error)
 
-        if not self.folder:
+        def write() -> None:
+            for folder in self._folders:
+                write_into(folder)
+
+        if not self._folders:
             return
         is_overdue = self._storing is not None and not self._storing.done()
         with contextlib.suppress(RuntimeError):  # No thread can start while Python exits.
             self._storing = start_reading(write)
             ends_within(self._storing, 0 if is_overdue else deadlines.CHECKPOINT_BACKUP_S)
 
-    def _read(self, file: Path) -> list[_ListedSave]:
+    def _read_folder(self, folder: str) -> list[_ListedSave]:
+        storage, root = storage_at(folder)
         try:
-            with file.open("rb") as stream:
-                content = json.loads(stream.read(_MAX_BYTES))
-            check_format(str(file), content["format_version"], FORMAT)
+            names = [name for name in storage.names(root) if name.endswith(".json")]
+        except PermissionError:
+            if (
+                folder in self._copies
+            ):  # The named checkpoint is somebody else's, so the run has no list there.
+                return []
+            raise
+        return [save for name in names for save in self._read(storage, f"{root}/{name}")]
+
+    def _read(self, storage: Storage, path: str) -> list[_ListedSave]:
+        file = without_password(storage.describe(path))
+        try:
+            content = json.loads(storage.read_record(path, _MAX_BYTES) or b"")
+            check_format(file, content["format_version"], FORMAT)
             rows = validated(list[tuple[int, int, str]], content["saves"])
             saves = [_ListedSave(Head(step, quorum), path) for step, quorum, path in rows]
             is_of_this_run = (content["run"], content["named"]) == (run_name(), self.named)
@@ -314,6 +330,15 @@ def _head_if_intact(head_in: Callable[[str], Head | None], path: str) -> Head | 
         if damage_of(path, read, inspect=lambda: read_through(path)) is None:
             return heads[-1]
     return None
+
+
+def folder_around(named: str) -> list[str]:
+    """Return the folder that holds the checkpoint ``named``, unless that is a whole bucket, or is on a web server."""
+    scheme, _, path = named.rpartition("://")
+    if not scheme:
+        return [os.path.dirname(os.path.abspath(named))]
+    folder = path.rstrip("/").rpartition("/")[0]
+    return [f"{scheme}://{folder}"] if folder and scheme not in ("http", "https") else []
 
 
 def _absolute(path: str) -> str:
