@@ -7,6 +7,7 @@ import collections
 import contextlib
 import json
 import os
+import re
 import socket
 import struct
 import subprocess
@@ -116,6 +117,14 @@ def outcomes_for_another_user(addresses):
     return dict(zip(addresses, found, strict=True))
 
 
+def assert_ours_are_sealed(store, keys):
+    """Beside torch's own keys, the store has the leader's address, and values whose names and contents say nothing."""
+    ours = [key for key in keys if key.startswith("torchft_plus/") and not key.endswith("/leader")]
+    assert ours or not keys
+    for key in ours:
+        assert re.fullmatch("torchft_plus/[0-9a-f]{32}", key) and not store.get(key).isascii(), key
+
+
 def inspect(processes, ranks):
     """Check all sockets while the ranks wait between two steps. Return how many give each outcome."""
     eventually(
@@ -135,6 +144,7 @@ def inspect(processes, ranks):
             store = TCPStore(*address, timeout=timedelta(seconds=60))
             keys = store.list_keys() if hasattr(store, "list_keys") else []
             assert not any(TOKEN.encode() in key.encode() + store.get(key) for key in keys)
+            assert_ours_are_sealed(store, keys)
     return collections.Counter(found.values())
 
 
@@ -168,8 +178,8 @@ def test_the_sockets_of_a_launched_run(start):
     options = ["--replicas=1", "--ranks-per-replica=2", "--autosave=saves", "--launch.http_bind=127.0.0.1:0"]
     launcher = start(subprocess.Popen, "-m", "torchft_plus", "run", *options, "train.py")
     found = inspect([launcher], ranks=2)
-    # The group and its leader have a store each. Two dashboards and the state of two ranks are served by HTTP.
-    assert (found["torch's store"], found["gRPC"], found["HTTP refusals"]) == (2, 1, 4), found
+    # The only store is the one of init_process_group. Two dashboards and the state of two ranks are served by HTTP.
+    assert (found["torch's store"], found["gRPC"], found["HTTP refusals"]) == (1, 1, 4), found
     assert_finished([launcher])
 
 
@@ -180,5 +190,5 @@ def test_the_sockets_of_groups_that_the_user_has_started(start):
     variables = {"TORCHFT_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": "2"}
     groups = [start(forks.Popen, "train.py", REPLICA_ID=f"replica_{index}", **variables) for index in (0, 1)]
     found = inspect([lighthouse, *groups], ranks=2)
-    assert (found["torch's store"], found["gRPC"], found["HTTP refusals"]) == (2, 1, 3), found
+    assert (found["torch's store"], found["gRPC"], found["HTTP refusals"]) == (0, 1, 3), found
     assert_finished(groups)

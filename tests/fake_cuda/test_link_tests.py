@@ -44,7 +44,6 @@ class Experiment:
             LinkTester(
                 one.backend,
                 partial(self._spec, one),
-                lambda command: None,
                 timeouts,
                 partial(self._on_report, rank),
                 System(),

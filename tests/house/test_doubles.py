@@ -48,7 +48,6 @@ DOUBLES = [
     ("simulator.system", "System", System),
     ("simulator.system", "Stream", _Stream),
     ("simulator.system", "Transport", asyncio.Transport),
-    ("simulator.system", "Prefix", dist.PrefixStore),
     ("simulator.runtime", "GroupStore", dist.TCPStore),
     ("simulator.lighthouse_host", "Call", grpc.aio.ServicerContext),
     ("simulator.doubles.collective", "Seat", Communicator),

@@ -80,9 +80,7 @@ class SimulatedRuntime(Runtime):
         common = (self.settings, dispatcher, self.events, self._store)
         if self.settings.group_rank > 0:
             return RankControlThread(*common, self._progress, self._system, self.timeouts)
-        leader = _WatchedLeader(
-            *common, f"{self._life.host}:2/secret", self._progress, self._system, self.timeouts
-        )
+        leader = _WatchedLeader(*common, self._progress, self._system, self.timeouts)
         leader.cluster = self._cluster
         leader.group = self._group
         leader.tree = self._life.world.settings.tree

@@ -72,9 +72,6 @@ class System:
             raise ConnectionRefusedError(result)
         Transport(self._loop, result, connection)
 
-    def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: object) -> Prefix:
-        return Prefix(prefix)
-
     def outlives_group(self, sentence: str) -> bool:
         if self._life.world.settings.restarts_ranks:
             self._life.world.hit("a rank outlives its group")
@@ -88,13 +85,6 @@ class System:
     def exit(self, sentence: str, status: int) -> NoReturn:
         self._on_exit(sentence, status)
         raise Killed
-
-
-class Prefix(str):
-    """Test double for ``PrefixStore``. The members of a collective rendezvous by the prefix alone, without keys."""
-
-    def list_keys(self) -> list[str]:
-        return []
 
 
 class Transport:

@@ -94,7 +94,6 @@ NOT_FOREIGN = {
     "manager/job/saves/last_copy.py": "members writer",
     "manager/start/readiness.py": "identity",
     "manager/job/observers.py": "_AtEachStep _Closer _Follower _Replica _SeedProposal _VerifyObserver",
-    "manager/runtime.py": "_communicator_store",
     "manager/manager.py": "identity _between_inner_steps",
     "manager/training/warm_up.py": "without_trace()",
     "pl/checkpoints.py": "background",

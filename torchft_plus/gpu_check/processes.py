@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 
 from lighthouse.common.deadlines import START_S
+from torchft_plus.core.communicators.stores import serve_store
 from torchft_plus.core.device.sharing import as_own_host
-from torchft_plus.core.manager.control.communicator_builder import serve_store
 from torchft_plus.gpu_check.group import Group
 
 LIMIT_S = 240
@@ -121,7 +121,7 @@ def run(
     """
     context = multiprocessing.get_context("spawn") if variables else multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["torchft_plus.gpu_check.collectives"])
-    store, _ = serve_store("127.0.0.1", round(1000 * START_S))
+    store = serve_store("127.0.0.1", round(1000 * START_S))
     gpus = torch.cuda.device_count()
     shared_gpus = gpus if gpus < size else 0
     running = {}

@@ -91,12 +91,11 @@ class PeerProgress(_message.Message):
     def __init__(self, step: _Optional[int] = ..., round: _Optional[int] = ..., yes: _Optional[bytes] = ..., watched: bool = ..., posted: _Optional[bytes] = ..., working: _Optional[bytes] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "store_address", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "carrier", "shards", "waits")
+    __slots__ = ("job_id", "quorum_id", "replica_id", "incarnation", "state_addresses", "layout_digest", "weight", "exact_recovery", "awaits_trial", "prepared_id", "grown_build_ms", "missed_steps", "carrier", "shards", "waits")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    STORE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -112,7 +111,6 @@ class PeerHello(_message.Message):
     quorum_id: int
     replica_id: str
     incarnation: str
-    store_address: str
     state_addresses: _containers.RepeatedScalarFieldContainer[str]
     layout_digest: str
     weight: float
@@ -124,7 +122,7 @@ class PeerHello(_message.Message):
     carrier: CarrierOffer
     shards: _containers.RepeatedScalarFieldContainer[int]
     waits: bool
-    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., store_address: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., waits: bool = ...) -> None: ...
+    def __init__(self, job_id: _Optional[str] = ..., quorum_id: _Optional[int] = ..., replica_id: _Optional[str] = ..., incarnation: _Optional[str] = ..., state_addresses: _Optional[_Iterable[str]] = ..., layout_digest: _Optional[str] = ..., weight: _Optional[float] = ..., exact_recovery: bool = ..., awaits_trial: bool = ..., prepared_id: _Optional[int] = ..., grown_build_ms: _Optional[int] = ..., missed_steps: _Optional[int] = ..., carrier: _Optional[_Union[CarrierOffer, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., waits: bool = ...) -> None: ...
 
 class CarrierOffer(_message.Message):
     __slots__ = ("obstacle", "copy_room", "receives")
@@ -990,11 +988,10 @@ class EndLinkTestCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class ConfigureCommand(_message.Message):
-    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "store_address", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ", "receivers", "receives", "could_receive", "waits")
+    __slots__ = ("quorum_id", "replica_rank", "replica_world_size", "members", "contributors", "base", "scale_exponent", "shards", "successor", "prepared_id", "build_ms", "histories_differ", "receivers", "receives", "could_receive", "waits")
     QUORUM_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_RANK_FIELD_NUMBER: _ClassVar[int]
     REPLICA_WORLD_SIZE_FIELD_NUMBER: _ClassVar[int]
-    STORE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTORS_FIELD_NUMBER: _ClassVar[int]
     BASE_FIELD_NUMBER: _ClassVar[int]
@@ -1011,7 +1008,6 @@ class ConfigureCommand(_message.Message):
     quorum_id: int
     replica_rank: int
     replica_world_size: int
-    store_address: str
     members: _containers.RepeatedScalarFieldContainer[str]
     contributors: int
     base: PeerHead
@@ -1025,7 +1021,7 @@ class ConfigureCommand(_message.Message):
     receives: bool
     could_receive: bool
     waits: bool
-    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., store_address: _Optional[str] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ..., receivers: _Optional[_Iterable[int]] = ..., receives: bool = ..., could_receive: bool = ..., waits: bool = ...) -> None: ...
+    def __init__(self, quorum_id: _Optional[int] = ..., replica_rank: _Optional[int] = ..., replica_world_size: _Optional[int] = ..., members: _Optional[_Iterable[str]] = ..., contributors: _Optional[int] = ..., base: _Optional[_Union[PeerHead, _Mapping]] = ..., scale_exponent: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., successor: bool = ..., prepared_id: _Optional[int] = ..., build_ms: _Optional[int] = ..., histories_differ: bool = ..., receivers: _Optional[_Iterable[int]] = ..., receives: bool = ..., could_receive: bool = ..., waits: bool = ...) -> None: ...
 
 class AbortCommand(_message.Message):
     __slots__ = ("quorum_id", "reason")

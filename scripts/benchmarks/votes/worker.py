@@ -41,7 +41,7 @@ class Rank:
         )
         events = EventLog.from_environment(name, name)
         self._control_thread = LeaderControlThread(
-            settings, self, events, None, "", lambda: Progress(self._step, "reduce", self._step)
+            settings, self, events, None, lambda: Progress(self._step, "reduce", self._step)
         )
         self._control_thread.start()
         self._control_thread.report(pb.RankFrame(ready=pb.RankReady()))

@@ -245,19 +245,18 @@ class Collective:
 
 
 class Collectives:
-    """All collectives of a run, keyed by the store prefix of their rendezvous."""
+    """All collectives of a run, keyed like their rendezvous: by quorum id and group rank."""
 
     def __init__(self, network: Network, fabric: Fabric) -> None:
         self._network = network
         self._fabric = fabric
-        self._by_prefix: dict[object, Collective] = {}
+        self._by_key: dict[tuple[int, int], Collective] = {}
         self._seats: dict[Life, list[Seat]] = {}
 
     def join(self, life: Life, spec: CommunicatorSpec) -> Seat:
         """See ``Collective.join``."""
-        seat = self._by_prefix.setdefault(spec.store, Collective(self._network, self._fabric)).join(
-            life, spec
-        )
+        key = (spec.quorum_id, life.rank)
+        seat = self._by_key.setdefault(key, Collective(self._network, self._fabric)).join(life, spec)
         self._seats.setdefault(life, []).append(seat)
         return seat
 

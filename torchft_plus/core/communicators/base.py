@@ -22,7 +22,7 @@ from torch.distributed import ReduceOp, Store
 from lighthouse.common.exit_status import end_now
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.posting_order import Place, PostingOrder
-from torchft_plus.core.communicators.rendezvous import Rendezvous
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous, Rendezvous
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class CommunicatorSpec:
     """The parameters that a backend needs to build a communicator."""
 
     store: Store
-    """The rendezvous store, already prefixed for this quorum and group rank."""
+    """With a ``rendezvous``, an empty ``HashStore`` (see ``relayed``). Otherwise the members' store, with a new prefix."""
     rank: int
     world_size: int
     quorum_id: int
@@ -40,7 +40,9 @@ class CommunicatorSpec:
     build_timeout_ms: int | None = None
     """The timeout of the build. None means ``timeout_ms``."""
     rendezvous: Rendezvous | None = None
-    """Exchanges setup data for a backend that needs no store. If None, the backend uses ``store``."""
+    """Exchanges the members' setup data privately. If None, the backend uses ``store``."""
+    host: str = ""
+    """The numeric address that gloo listens on. Default: see ``bind_address``."""
     cancelled: threading.Event = field(default_factory=threading.Event)
     """Set when the quorum is abandoned. The build must then return promptly."""
     end_process: Callable[[str], object] = end_now
@@ -53,6 +55,11 @@ class CommunicatorSpec:
     """True if the previous communicator stays in use during the build, which must then leave it alone."""
     is_test: bool = False
     """True for the communicator of a link test (rule M33). No quorum uses it, and no later one is derived from it."""
+
+    @property
+    def is_between_groups(self) -> bool:
+        """True if a Manager builds the communicator for its quorums or link tests."""
+        return isinstance(self.rendezvous, MeshRendezvous)
 
 
 class Operation(Protocol):

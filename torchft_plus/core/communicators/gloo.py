@@ -49,6 +49,8 @@ from torchft_plus.core.communicators.gloo_waits import ForgottenWaits, Unsupport
 from torchft_plus.core.communicators.local import LocalCommunicator
 from torchft_plus.core.communicators.operation import PostedOperation, check_arguments, check_exchange, ended
 from torchft_plus.core.communicators.posting_order import Place
+from torchft_plus.core.communicators.relay import relayed
+from torchft_plus.core.communicators.rendezvous import Rendezvous, poll_interval_s
 from torchft_plus.core.communicators.stopwatch import StallDetector
 from torchft_plus.core.process import deadlines
 
@@ -61,6 +63,7 @@ GLOO_ABORT_S = 5
 _BUILD_GRACE_MS = deadlines.BUILD_MARGIN_MS
 """gloo enforces the build timeout itself. The outer timeout, longer by this margin, covers a store that hangs."""
 _MAX_POLL_S = 0.01
+_ARRIVED = "arrived"
 _NEVER = timedelta(days=365)
 _MAX_LOOK_MS = 5_000
 _EXCHANGE_TAG = 0x57A7E
@@ -79,7 +82,7 @@ class GlooBackend:
     """Creates gloo communicators.
 
     Args:
-        host: The local address to bind to. Defaults to ``TORCHFT_PLUS_BIND``, or else the address that routes to the store.
+        host: The local address to bind to. Defaults to that of each ``CommunicatorSpec``.
     """
 
     carries_state = True
@@ -99,7 +102,7 @@ class GlooBackend:
         """
         if spec.world_size == 1:
             return LocalCommunicator(spec, lambda: _alone(spec, self._host or "127.0.0.1"))
-        host = self._host or bind_address(spec.store)
+        host = self._host or spec.host or bind_address(spec.store)
         timeout_ms = spec.build_timeout_ms or spec.timeout_ms
         started_s = time.monotonic()
         try:
@@ -143,7 +146,7 @@ class GlooCommunicator(Communicator):
         # When ``progress`` was last seen to change, or no operation was pending.
         self._moved_s = time.monotonic()
         # Whether the watcher times operations out. It does under a Manager, because gloo's own timeout cannot be renewed.
-        self._keeps_deadline = group.spec.rendezvous is not None and len(group.sockets) > 0
+        self._keeps_deadline = group.spec.is_between_groups and len(group.sockets) > 0
         # Also retires the group if the communicator is garbage collected. At exit, ``_retire_all`` does that.
         self._retire_once = weakref.finalize(self, group.retire)
         self._retire_once.atexit = False
@@ -488,10 +491,11 @@ def _retire_all() -> None:
 
 def _build(spec: CommunicatorSpec, connect: Callable[[], Any]) -> _GlooResources:
     """Connect the group, and find its sockets so that it can be aborted."""
-    if spec.rendezvous is not None:  # Without a Manager nothing cancels, and the peers may be torchft's.
-        _await_members(spec)
-    group = connect()
-    listeners = _listeners(spec)
+    if spec.rendezvous is not None:  # Otherwise nothing cancels, and the peers may be torchft's.
+        _await_members(spec, spec.rendezvous)
+    with relayed(spec, own_keys=[_address_key(spec.rank)]):
+        group = connect()
+        listeners = _listeners(spec)
     sockets = find_sockets(listeners, spec.rank) if listeners is not None else GroupSockets(())
     if not len(sockets):
         logger.warning(
@@ -515,16 +519,16 @@ def _build_error(
     return CommunicatorError(f"{communicator} could not be built{detail} ({cause})", peer_rank)
 
 
-def _await_members(spec: CommunicatorSpec) -> None:
+def _await_members(spec: CommunicatorSpec, rendezvous: Rendezvous) -> None:
     """Wait until every member has begun its build. Raises Cancelled or TimeoutError."""
-    spec.store.set(_arrival_key(spec.rank), "")
-    keys = [_arrival_key(rank) for rank in range(spec.world_size)]
+    rendezvous.put(_ARRIVED, b"")
+    missing: Sequence[int] = range(spec.world_size)
     started_s = time.monotonic()
-    while not spec.store.check(keys):
+    while missing := _not_arrived(rendezvous, missing):
         waited_s = time.monotonic() - started_s
         if 1000 * waited_s >= (spec.build_timeout_ms or spec.timeout_ms):
             raise TimeoutError("not all members arrived")
-        if spec.cancelled.wait(min(0.0005 + waited_s / 10, _MAX_POLL_S)):
+        if spec.cancelled.wait(poll_interval_s(waited_s)):
             break
     if spec.cancelled.is_set():
         raise Cancelled
@@ -564,12 +568,10 @@ def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
     """Return the ranks that have not arrived or not published their address; an empty list if the store is unreachable."""
 
     def ask() -> list[int]:
-        # Members announce their arrival only under a Manager: see ``_build``.
-        stages = (_address_key,) if spec.rendezvous is None else (_arrival_key, _address_key)
-        for key in stages:
-            if missing := [rank for rank in range(spec.world_size) if not spec.store.check([key(rank)])]:
-                return missing
-        return []
+        ranks = range(spec.world_size)
+        if spec.rendezvous is not None and (missing := _not_arrived(spec.rendezvous, ranks)):
+            return missing
+        return [rank for rank in ranks if not spec.store.check([_address_key(rank)])]
 
     try:
         return call_within(_BUILD_GRACE_MS, ask, "store query")
@@ -577,8 +579,8 @@ def _missing_ranks(spec: CommunicatorSpec) -> list[int]:
         return []
 
 
-def _arrival_key(rank: int) -> str:
-    return f"arrived/{rank}"
+def _not_arrived(rendezvous: Rendezvous, ranks: Sequence[int]) -> list[int]:
+    return [rank for rank in ranks if rendezvous.get(_ARRIVED, rank) is None]
 
 
 def _address_key(rank: int) -> str:

@@ -7,6 +7,15 @@ from typing import Protocol
 
 from torch.distributed import Store
 
+from torchft_plus.core.communicators.stores import SealedStore
+
+_MAX_POLL_S = 0.01
+
+
+def poll_interval_s(waited_s: float) -> float:
+    """Return the pause before the next look for a value that has been awaited for ``waited_s``."""
+    return min(0.0005 + waited_s / 10, _MAX_POLL_S)
+
 
 class Rendezvous(Protocol):
     """The key-value exchange of one communicator's build. Thread-safe."""
@@ -43,15 +52,16 @@ class MeshRendezvous:
 
 
 class StoreRendezvous:
-    """A rendezvous over a store, for a process group that is used without a Manager."""
+    """A rendezvous over a store, for the ranks of one group, or a process group that is used without a Manager."""
 
-    def __init__(self, store: Store, rank: int) -> None:
+    def __init__(self, store: Store | SealedStore, rank: int, prefix: str = "") -> None:
+        self._prefix = prefix
         self._store = store
         self._rank = rank
 
     def put(self, topic: str, value: bytes) -> None:
-        self._store.set(f"{topic}/{self._rank}", value.hex())
+        self._store.set(f"{self._prefix}{topic}/{self._rank}", value.hex())
 
     def get(self, topic: str, rank: int) -> bytes | None:
-        key = f"{topic}/{rank}"
+        key = f"{self._prefix}{topic}/{rank}"
         return bytes.fromhex(self._store.get(key).decode()) if self._store.check([key]) else None

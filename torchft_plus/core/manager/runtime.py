@@ -16,7 +16,7 @@ from lighthouse.common.unauthenticated import raise_descriptor_limit
 from torchft_plus.core.communicators.base import Backend, carries_state
 from torchft_plus.core.device.threads import note_training_thread
 from torchft_plus.core.manager import surviving_rank
-from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder, serve_store
+from torchft_plus.core.manager.control.communicator_builder import CommunicatorBuilder
 from torchft_plus.core.manager.control.control_thread import ControlThread, RankControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
 from torchft_plus.core.manager.control.event_relay import UnsentEvents
@@ -112,8 +112,7 @@ class Runtime:
         self.recorded = RecordedOperations()
         self.communicators = CommunicatorBuilder(
             backend,
-            settings.job_id,
-            settings.group_rank,
+            settings.bind_host,
             self.timeouts,
             lambda frame: self.control_thread.report(frame),
             self.mailbox.wake,
@@ -354,8 +353,6 @@ class Runtime:
             return RankControlThread(
                 settings, dispatcher, self.events, store, self._progress, self._system, self.timeouts
             )
-        communicator_store, address = serve_store(settings.bind_host, settings.timeouts.timeout_ms)
-        self._communicator_store = communicator_store  # It serves only as long as it is referenced.
         return LeaderControlThread(
-            settings, dispatcher, self.events, store, address, self._progress, self._system, self.timeouts
+            settings, dispatcher, self.events, store, self._progress, self._system, self.timeouts
         )

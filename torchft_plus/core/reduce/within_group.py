@@ -13,13 +13,15 @@ from operator import attrgetter
 from typing import Any, NoReturn, cast
 
 import torch
-from torch.distributed import DistError, PrefixStore, ReduceOp, Store
+from torch.distributed import DistError, HashStore, ReduceOp, Store
 
 from torchft_plus.core.communicators.backends import backend, gpu_backend
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.core.communicators.errors import CommunicatorError
 from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.rendezvous import StoreRendezvous
 from torchft_plus.core.communicators.stopwatch import Stopwatch
+from torchft_plus.core.communicators.stores import SealedStore
 from torchft_plus.core.process import deadlines
 from torchft_plus.core.reduce.layout import Bucket, TensorSpec, plan
 
@@ -35,7 +37,7 @@ class WithinGroup:
     """Collectives within one group. All its ranks must make the same calls in the same order, on their training threads.
 
     Args:
-        store: the group's store, with a prefix that is unique to this incarnation of the group.
+        store: the group's store, with keys that are unique to this incarnation of the group.
         rank, ranks: rank within the group, and size of the group.
         host: address to bind.
         timeout_ms: limit for each wait.
@@ -43,7 +45,13 @@ class WithinGroup:
     """
 
     def __init__(
-        self, store: Store, rank: int, ranks: int, host: str, timeout_ms: int, check: Callable[[str], None]
+        self,
+        store: Store | SealedStore,
+        rank: int,
+        ranks: int,
+        host: str,
+        timeout_ms: int,
+        check: Callable[[str], None],
     ) -> None:
         self._store = store
         self._rank = rank
@@ -71,7 +79,10 @@ class WithinGroup:
         """Return the communicator for ``device``, which the first call builds."""
         if device not in self._communicators:
             spec = CommunicatorSpec(
-                store=PrefixStore(f"communicator {len(self._communicators)}", self._store),
+                store=HashStore(),
+                rendezvous=StoreRendezvous(
+                    self._store, self._rank, f"communicator {len(self._communicators)}/"
+                ),
                 rank=self._rank,
                 world_size=self._ranks,
                 quorum_id=0,

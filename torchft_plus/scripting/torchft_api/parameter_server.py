@@ -14,8 +14,8 @@ from typing import Any
 
 from lighthouse.common.deadlines import START_S
 from lighthouse.common.security import TOKEN_VARIABLE, Security
-from torchft_plus.core.manager.control.communicator_builder import serve_store
-from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGroup
+from torchft_plus.core.communicators.stores import serve_store
+from torchft_plus.scripting.torchft_api.process_group.wrappers import SEALED_PREFIX, ProcessGroup
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class ParameterServer(ABC):
     def __init__(self, port: int, store_port: int = 0, *, host: str = "127.0.0.1") -> None:
         self._host = host
         self._credential = _credential()
-        self._store, _ = serve_store(host, round(1000 * _PARAMETER_SERVER_S), store_port)
+        self._store = serve_store(host, round(1000 * _PARAMETER_SERVER_S), store_port)
         server = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -106,7 +106,7 @@ class ParameterServer(ABC):
             request.send_error(404, f"unknown path: request {_SESSION_PATH}")
             return
         session_id = uuid.uuid4().hex
-        store_addr = f"{self._host}:{self._store.port}/session/{session_id}"
+        store_addr = f"{self._host}:{self._store.port}/{SEALED_PREFIX}{session_id}"
         body = json.dumps({"session_id": session_id, "store_addr": store_addr}).encode()
         request.send_response(200)
         request.send_header("Content-Type", "application/json")

@@ -522,9 +522,10 @@ def test_a_tensor_that_gloo_cannot_reduce_is_rejected_and_the_communicator_stays
 
 def _renewed_deadline(rank: Rank) -> tuple[bool, bool, str] | None:
     """Rank 1 comes three timeouts late to the first operation, and never to the second."""
-    communicator = rank.communicator(
-        timeout_ms=1_000, build_timeout_ms=20_000, rendezvous=MeshRendezvous(lambda *_: None)
-    )
+    shared = StoreRendezvous(rank.store("mesh"), rank.rank)
+    mesh = MeshRendezvous(shared.put)
+    mesh.get = shared.get
+    communicator = rank.communicator(timeout_ms=1_000, build_timeout_ms=20_000, rendezvous=mesh)
     communicator.renewed_s = time.monotonic() + 3_600  # As if it were renewed all the time.
     before = communicator.progress()
     time.sleep(3 * rank.rank)

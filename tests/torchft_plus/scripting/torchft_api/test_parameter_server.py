@@ -1,6 +1,7 @@
 """A ``ParameterServer`` listens only at its host, and opens a session only for a client with its token."""
 
 import os
+import socket
 import urllib.error
 
 import pytest
@@ -38,5 +39,9 @@ def test_only_a_client_with_the_token_gets_a_session(monkeypatch):
         group.allreduce([total := torch.ones(1)], torch.distributed.ReduceOp.SUM).wait()
         group.shutdown()
         assert total.item() == 2
+        # gloo's addresses start with the host's name.
+        store = server._store
+        keys = store.list_keys() if hasattr(store, "list_keys") else []
+        assert not any(socket.gethostname().encode() in store.get(key) for key in keys)
     finally:
         server.shutdown()

@@ -219,7 +219,7 @@ class NcclBackend:
 
     def _check_watchdog(self, spec: CommunicatorSpec) -> None:
         """Warn once if torch's watchdog would end this process before our timeout can stop a kernel that blocks the device."""
-        if self._watchdog_warned or spec.rendezvous is None or not dist.is_initialized():
+        if self._watchdog_warned or not spec.is_between_groups or not dist.is_initialized():
             return
         if dist.get_world_size() == 1 or "nccl" not in dist.get_backend_config():
             return

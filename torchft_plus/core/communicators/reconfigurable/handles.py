@@ -15,7 +15,7 @@ from torchft_plus.core.communicators.errors import CommunicatorError, Communicat
 from torchft_plus.core.communicators.rendezvous import StoreRendezvous
 
 UUID = 1
-"""torch's name for a configuration. It can be constant, because every communicator has a store prefix of its own."""
+"""torch's name for a configuration. It can be constant, because every communicator has a store, or a prefix in one, of its own."""
 _POLL_S = 0.001
 _c10d: Any = _distributed_c10d  # The oldest supported torch lacks these names.
 

@@ -23,6 +23,7 @@ from torchft_plus.core.communicators.nccl.backend import require_gpu, set_variab
 from torchft_plus.core.communicators.nccl.variables import max_ctas, queue_shortage, stream_priority
 from torchft_plus.core.communicators.reconfigurable.handles import connect, require_reconfigure
 from torchft_plus.core.communicators.reconfigurable.nccl_communicator import TorchNcclCommunicator
+from torchft_plus.core.communicators.relay import relayed
 from torchft_plus.core.device.memory import LibraryMemory
 from torchft_plus.core.device.runtime import Priority, runtime
 from torchft_plus.core.device.threads import note_training_thread
@@ -80,7 +81,8 @@ class TorchNcclBackend:
             runtime().enter_thread(self._device.index)
             self._memory.make_room(timeout_ms / 3000, spec.cancelled.is_set)
             backend = _unconnected(spec.store, spec.rank, spec.world_size)
-            connect(backend, spec)
+            with relayed(spec):
+                connect(backend, spec)
             group = as_process_group(backend, "CUSTOM", "cuda")
             return TorchNcclCommunicator(
                 spec, group, self._device, self._priority, self._shares_queues, self._memory

@@ -5,20 +5,14 @@ Building on the training thread would deadlock with ranks that are inside an FSD
 
 from __future__ import annotations
 
-import contextlib
-import hmac
 import logging
-import secrets
-import socket
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 
-from torch.distributed import DistError, TCPStore
+from torch.distributed import DistError, HashStore
 
-from lighthouse.common.addresses import join_address
 from lighthouse.core.ids import quorum_number
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError
@@ -31,26 +25,6 @@ from torchft_plus.pb import peer_pb2 as pb
 logger = logging.getLogger(__name__)
 
 
-def serve_store(host: str, timeout_ms: int, port: int = 0) -> tuple[TCPStore, str]:
-    """Start a store, such as the leader's for communicator rendezvous. Return it and its address, "host:port/secret".
-
-    torch would listen on all interfaces, so it is given a bound socket. Key prefixes are derived from the secret.
-    """
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
-    port = listener.getsockname()[1]
-    timeout = timedelta(milliseconds=timeout_ms)
-    store = TCPStore(
-        host,
-        port,
-        is_master=True,
-        wait_for_workers=False,
-        timeout=timeout,
-        master_listen_fd=listener.detach(),
-    )
-    return store, f"{join_address(host, port)}/{secrets.token_hex(16)}"
-
-
 class CommunicatorBuilder:
     """Owns the communicators of one rank.
 
@@ -58,6 +32,7 @@ class CommunicatorBuilder:
     not need the training thread, which may be in an FSDP collective with ranks that wait for the communicator.
 
     Args:
+        host: The numeric address at which peers reach this rank.
         report: Sends the leader each build's outcome, and rendezvous values for peers (any thread).
         wake: Called when a communicator is ready (any thread).
         end_process: See ``CommunicatorSpec``.
@@ -67,8 +42,7 @@ class CommunicatorBuilder:
     def __init__(
         self,
         backend: Backend,
-        job_id: str,
-        group_rank: int,
+        host: str,
         timeouts: SharedTimeouts,
         report: Callable[[pb.RankFrame], None],
         wake: Callable[[], None],
@@ -81,8 +55,7 @@ class CommunicatorBuilder:
         self._system = system
         self._build_timeout_ms = build_timeout_ms
         self._backend = backend
-        self._job_id = job_id
-        self._group_rank = group_rank
+        self._host = host
         self._timeouts = timeouts
         self._report = report
         self._wake = wake
@@ -107,12 +80,10 @@ class CommunicatorBuilder:
         # The last quorum whose communicator could not be built.
         self._failed = 0
         self._threads: list[threading.Thread] = []
-        # The builds that used this group's own store for their rendezvous, each with the quorum that it began under.
-        self._hosted: list[tuple[int, pb.ConfigureCommand]] = []
         # The communicator that was built ahead of its quorum (rule M24). The next ``configure`` adopts or retires it.
         self._prepared: Communicator | None = None
         self._preparation_cancelled = threading.Event()
-        self.link_tester = LinkTester(backend, self._spec, self._delete_keys, timeouts, report, system)
+        self.link_tester = LinkTester(backend, self._spec, timeouts, report, system)
 
     def configure(self, command: pb.ConfigureCommand) -> None:
         """Build the communicator of a quorum in the background; the communicator before it is retired."""
@@ -218,9 +189,6 @@ class CommunicatorBuilder:
     def _begin(self, command: pb.ConfigureCommand) -> MeshRendezvous:
         """Note a new build, forget the earlier ones, and return its rendezvous. Call it with the lock held."""
         self._threads = [thread for thread in self._threads if thread.is_alive()]
-        # The members rendezvous at the store of replica rank 0, so that group deletes the keys later.
-        if command.replica_rank == 0 and command.replica_world_size > 1 and not command.prepared_id:
-            self._hosted.append((self._wanted, command))
         rendezvous = self._rendezvous_of(command.quorum_id)
         self._rendezvous = {command.quorum_id: rendezvous}
         return rendezvous
@@ -253,8 +221,7 @@ class CommunicatorBuilder:
             failure = str(error)
             peer_rank = -1 if error.peer_rank is None else error.peer_rank
         except (DistError, RuntimeError, OSError, ValueError) as error:
-            # The store's host may have died between the quorum and now: an ordinary fault of this quorum.
-            failure = f"store at {command.store_address.partition('/')[0]}: {error}"
+            failure = str(error) or type(error).__name__
         if failure and cancelled.is_set():
             return  # The build's quorum has ended, so this is not a fault.
         if failure:
@@ -266,7 +233,6 @@ class CommunicatorBuilder:
         outcome = pb.RankConfigured(quorum_id=command.quorum_id, failure=failure, peer_rank=peer_rank)
         self._report(pb.RankFrame(configured=outcome))
         self._wake()
-        self._delete_keys_before(command.quorum_id)
 
     def _build_ahead(
         self, command: pb.ConfigureCommand, rendezvous: MeshRendezvous, cancelled: threading.Event
@@ -320,14 +286,11 @@ class CommunicatorBuilder:
         return prepared
 
     def _spec(self, command: pb.ConfigureCommand, cancelled: threading.Event) -> CommunicatorSpec:
-        """Connect to the members' store, and return the description of their communicator."""
-        address, _, secret = command.store_address.partition("/")
-        name = f"{self._job_id}/{command.quorum_id}/{self._group_rank}"
-        # Any client can list a store's keys, so one communicator's prefix must not reveal the next one's.
-        prefix = hmac.digest(secret.encode(), name.encode(), "sha256").hex()[:32]
+        """Return the description of the members' communicator, to which the caller adds the rendezvous."""
         build_ms = max(command.build_ms, self._build_timeout_ms or 0, self._timeouts.current.configure_ms)
         return CommunicatorSpec(
-            store=self._system.open_store(address, prefix, build_ms, cancelled),
+            store=HashStore(),
+            host=self._host,
             rank=command.replica_rank,
             world_size=command.replica_world_size,
             quorum_id=command.quorum_id,
@@ -345,19 +308,3 @@ class CommunicatorBuilder:
         self._report(
             pb.RankFrame(configured=pb.RankConfigured(quorum_id=quorum_id, failure=reason, peer_rank=-1))
         )
-
-    def _delete_keys_before(self, quorum_id: int) -> None:
-        """Delete the keys of older quorums. A store never drops keys, and a month-long run has thousands of quorums."""
-        with self._lock:
-            old = [command for under, command in self._hosted if under < quorum_id]
-            self._hosted = [(under, command) for under, command in self._hosted if under >= quorum_id]
-        for command in old:
-            self._delete_keys(command)
-
-    def _delete_keys(self, command: pb.ConfigureCommand) -> None:
-        with contextlib.suppress(RuntimeError):  # The leader is ending.
-            store = self._spec(command, self._closed).store
-            if not hasattr(store, "list_keys"):  # torch 2.9. The keys last as long as the leader.
-                return
-            for key in store.list_keys():
-                store.delete_key(key)

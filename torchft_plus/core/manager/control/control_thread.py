@@ -61,6 +61,8 @@ class ControlThread(ABC):
         self._graceful = True
         # Set once the group's ranks are connected, or the thread has ended. ``start`` waits for it.
         self._ready = system.event()
+        # Where the leader listens for its ranks, once they are connected. The handshake has proved this address.
+        self.link_address = ""
         # The exception that ended the thread, or None.
         self.failure: BaseException | None = None
         # The events to forward to the Lighthouse. An empty placeholder until ``relay_events``.
@@ -306,6 +308,7 @@ class RankControlThread(ControlThread):
             if address := await loop.run_in_executor(None, self._stored_address):
                 try:
                     await self._link.connect(address, round(1000 * HANDSHAKE_DEADLINE_S))
+                    self.link_address = address
                     return
                 except (OSError, ValueError, OverflowError) as error:
                     if isinstance(error, PeerRefused):

@@ -68,7 +68,6 @@ class GroupLinkTest:
             quorum_id=self.id,
             replica_rank=self.mesh.rank,
             replica_world_size=len(hellos),
-            store_address=hellos[0].store_address,
             build_ms=build_ms,
         )
         for rank in self._ranks:

@@ -101,14 +101,12 @@ class LeaderControlThread(ControlThread):
         dispatcher: Dispatcher,
         events: EventLog,
         store: Store | None,
-        communicator_store_address: str,
         progress: Callable[[], Progress],
         system: System = SYSTEM,
         timeouts: SharedTimeouts | None = None,
     ) -> None:
         super().__init__(settings, dispatcher, events, system, timeouts)
         self._store = store
-        self._communicator_store_address = communicator_store_address
         self._progress = progress
         self.process = Process(settings.replica_id, settings.incarnation)
 
@@ -249,11 +247,11 @@ class LeaderControlThread(ControlThread):
         self._log_address()
         if self._store is None:
             return
-        address = await self._hub.listen(settings.bind_host)
+        self.link_address = await self._hub.listen(settings.bind_host)
         limit_s = deadlines.RANKS_MEET_S
         for _ in range(round(1000 * limit_s) // RENDEZVOUS_POLL_MS):
             # The address is written in every turn, because any client of the store can overwrite it.
-            self._store.set(settings.leader_key, address)
+            self._store.set(settings.leader_key, self.link_address)
             missing = await self._hub.wait_complete(RENDEZVOUS_POLL_MS)
             if not missing:
                 return
@@ -736,7 +734,6 @@ class LeaderControlThread(ControlThread):
             quorum_id=quorum_id,
             replica_id=self.process.replica_id,
             incarnation=self.process.incarnation,
-            store_address=self._communicator_store_address,
             state_addresses=[ready.state_address for ready in readies],
             layout_digest=layout,
             weight=self.weight,

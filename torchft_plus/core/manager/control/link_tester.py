@@ -37,8 +37,7 @@ class LinkTester:
     """Runs one test at a time. The methods never block, and any thread may call them.
 
     Args:
-        make_spec: Connects to the store of a command's members.
-        delete_keys: Deletes what that command's build has left in the store.
+        make_spec: Describes the communicator of a command's members.
         report: Sends a frame to the leader (any thread).
     """
 
@@ -46,14 +45,12 @@ class LinkTester:
         self,
         backend: Backend,
         make_spec: Callable[[pb.ConfigureCommand, threading.Event], CommunicatorSpec],
-        delete_keys: Callable[[pb.ConfigureCommand], None],
         timeouts: SharedTimeouts,
         report: Callable[[pb.RankFrame], None],
         system: System,
     ) -> None:
         self._backend = backend
         self._make_spec = make_spec
-        self._delete_keys = delete_keys
         self._timeouts = timeouts
         self._report = report
         self._system = system
@@ -70,9 +67,8 @@ class LinkTester:
         with self._lock:
             if self._is_closed:
                 return
-            previous = self._test
             self._test = test
-        thread = self._system.spawn(f"link-test-{command.quorum_id}", partial(self._run, test, previous))
+        thread = self._system.spawn(f"link-test-{command.quorum_id}", partial(self._run, test))
         self._threads = [*(one for one in self._threads if one.is_alive()), thread]
 
     def received(self, value: pb.RendezvousValue) -> None:
@@ -99,10 +95,7 @@ class LinkTester:
         self.end()
         return self._threads
 
-    def _run(self, test: _Test, previous: _Test | None) -> None:
-        # The members rendezvous at the store of replica rank 0, so that group deletes the keys.
-        if previous is not None and previous.command.replica_rank == 0:
-            self._delete_keys(previous.command)
+    def _run(self, test: _Test) -> None:
         failure = ""
         try:
             if (communicator := self._build(test)) is not None:

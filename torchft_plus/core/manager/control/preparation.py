@@ -36,7 +36,6 @@ class Preparation:
             quorum_id=self.id,
             replica_rank=self.mesh.rank,
             replica_world_size=len(hellos),
-            store_address=hellos[0].store_address,
         )
         return pb.Command(prepare=prepare)
 

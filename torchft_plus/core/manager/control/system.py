@@ -10,19 +10,14 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
 
-from torch.distributed import PrefixStore, Store, TCPStore
-
 from lighthouse.client import Dialer
 from lighthouse.common import exit_status
-from lighthouse.common.addresses import parse_address
 from lighthouse.common.events import EventLog
 from lighthouse.common.queued_logging import say, vital_thread
 from torchft_plus.core.communicators.base import StateLink
-from torchft_plus.core.communicators.deadline import call_within
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.control import handshake
 from torchft_plus.core.process import own_stacks
@@ -56,17 +51,6 @@ class System:
         """Run an event loop on the calling thread until ``main`` has ended."""
         with vital_thread():
             asyncio.run(main)
-
-    def open_store(self, address: str, prefix: str, timeout_ms: int, cancelled: threading.Event) -> Store:
-        """Connect to the store at "host:port", and return a view of its keys under ``prefix``.
-
-        Raises:
-            RuntimeError: If the store does not answer in time, or ``cancelled`` is set. torch by itself keeps
-                retrying a host that has exited.
-        """
-        timeout = timedelta(milliseconds=timeout_ms)
-        connect = partial(TCPStore, *parse_address(address), is_master=False, timeout=timeout)
-        return PrefixStore(prefix, call_within(timeout_ms, connect, "connecting", cancelled=cancelled))
 
     def dump_stacks(self) -> None:
         """Write the stack of every other thread to standard error. Does not block."""

@@ -45,7 +45,7 @@ class FrameValidator:
         _check_weight(hello.weight)
         if max(len(hello.replica_id), len(hello.layout_digest)) > MAX_NAME_CHARS:
             raise WireError(f"a name in its hello has more than {MAX_NAME_CHARS} characters")
-        if max(map(len, [hello.store_address, *hello.state_addresses])) > MAX_TEXT_CHARS:
+        if any(len(address) > MAX_TEXT_CHARS for address in hello.state_addresses):
             raise WireError(f"an address in its hello has more than {MAX_TEXT_CHARS} characters")
         found = len(hello.state_addresses)
         needed = len(self._group_ranks)

@@ -236,7 +236,6 @@ class Membership:
             quorum_id=quorum.id,
             replica_rank=self.rank,
             replica_world_size=len(quorum.members),
-            store_address=hellos[0].store_address,
             members=self.names,
             contributors=len(holders),
             base=from_head(quorum.base),

@@ -12,9 +12,10 @@ from datetime import timedelta
 from typing import Any
 
 from torch._C import _distributed_c10d
+from torch.distributed import TCPStore
 
-from lighthouse.common.addresses import BIND_VARIABLE, numeric
-from torchft_plus.core.manager.control.communicator_builder import serve_store
+from lighthouse.common.addresses import BIND_VARIABLE, join_address, numeric
+from torchft_plus.core.communicators.stores import serve_store
 
 
 @dataclass
@@ -39,12 +40,13 @@ class Identity:
         self.host = ""
         """The address to serve the store on. Default: ``TORCHFT_PLUS_BIND``, or else that of the host's name."""
         self._id = secrets.token_hex(16)
-        self._store: tuple[object, str] | None = None
+        self._store: TCPStore | None = None
 
     def handle(self, timeout_ms: int) -> str:
         """Return the handle, in torchft's format. The first call starts the store."""
         self._store = self._store or serve_store(self.host or _own_address(), timeout_ms)
-        return json.dumps({"id": self._id, "store": self._store[1], "global_rank": self.global_rank})
+        address = join_address(self._store.host, self._store.port)
+        return json.dumps({"id": self._id, "store": address, "global_rank": self.global_rank})
 
     def place(self, options: Any) -> tuple[str, int, int]:
         """Return the store address, this group's rank and the world size for ``options``.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -27,16 +28,21 @@ from torch.distributed import (
 )
 
 from lighthouse.common.addresses import parse_address
+from lighthouse.common.security import Security
 from torchft_plus.core.communicators.backends import backend
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec
 from torchft_plus.core.communicators.bind import bind_address
 from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.rendezvous import StoreRendezvous
+from torchft_plus.core.communicators.stores import SealedStore
 from torchft_plus.core.communicators.works import FinishedWork, OperationWork, TorchWork, as_sum
 from torchft_plus.core.process import deadlines
 from torchft_plus.scripting.torchft_api.process_group.reconfigure import Identity, ReconfigureOptions
 from torchft_plus.scripting.torchft_api.process_group.registered import Registrable
 
 Tensors = list[torch.Tensor]
+SEALED_PREFIX = "torchft_plus/sealed/"
+"""Starts the prefix of a ``store_addr`` whose members all have the token, as in a session of a ``ParameterServer``."""
 
 
 class ProcessGroup(Registrable):
@@ -135,6 +141,8 @@ class ProcessGroup(Registrable):
             timeout_ms=self._timeout_ms,
             name=replica_id,
         )
+        if (prefix := store_addr.partition("/")[2]).startswith(SEALED_PREFIX):
+            spec = _sealed(spec, prefix)
         self._replace(self.backend().create(spec), owned=True)
 
     def set_rank_info(
@@ -431,6 +439,13 @@ def reconfigure_with_store(
     options.uuid = int(store.get("uuid"))
     options.timeout = timeout
     pg.reconfigure(options).wait()
+
+
+def _sealed(spec: CommunicatorSpec, scope: str) -> CommunicatorSpec:
+    """Return ``spec`` with a rendezvous in its store that needs the token. A worker has only the read-only one."""
+    store = SealedStore(spec.store, Security.resolve().read_only().token, scope)
+    rendezvous = StoreRendezvous(store, spec.rank)
+    return replace(spec, store=HashStore(), rendezvous=rendezvous, host=bind_address(spec.store))
 
 
 def _connect_store(address: str, timeout_ms: int) -> PrefixStore:

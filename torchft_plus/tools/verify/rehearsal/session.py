@@ -15,6 +15,7 @@ from torch.distributed import TCPStore
 
 from lighthouse.common import strict_paths
 from lighthouse.common.deadlines import START_S
+from torchft_plus.core.communicators.stores import serve_store
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch.compared.results import Results
@@ -22,7 +23,6 @@ from torchft_plus.core.launch.host.rank_environment import rank_command
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import local_host
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
-from torchft_plus.core.manager.control.communicator_builder import serve_store
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, RecorderSettings
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
@@ -181,7 +181,7 @@ def _store_for(run: RunFile) -> TCPStore:
     """Serve a store where the ranks look for it: at the host of the stock job's Lighthouse. Raises OSError."""
     if not run.launch.is_local:
         return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    return serve_store(local_host(run.lighthouse.bind or "127.0.0.1:0"), round(1000 * START_S))[0]
+    return serve_store(local_host(run.lighthouse.bind or "127.0.0.1:0"), round(1000 * START_S))
 
 
 def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings) -> RunFile:

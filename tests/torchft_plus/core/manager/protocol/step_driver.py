@@ -103,7 +103,6 @@ class Driver:
         names = [member.process.replica_id for member in self.core.adopted.members]
         hellos = [
             pb.PeerHello(
-                store_address=name,
                 state_addresses=[f"{name}{rank}" for rank in self.ranks],
                 layout_digest=layouts.get(name),
             )

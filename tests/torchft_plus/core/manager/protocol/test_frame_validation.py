@@ -86,7 +86,6 @@ def hellos(*ranks: int, **fields: Any) -> dict[str, Any]:
         (9, hellos(CHILD, weight=-1), "its weight is"),
         (9, hellos(CHILD, state_addresses=["x"]), "1 state addresses for 2 ranks"),
         (9, hellos(CHILD, replica_id="x" * 257), "a name"),
-        (9, hellos(CHILD, store_address="x" * 4097), "an address"),
         (9, hellos(CHILD, state_addresses=["x" * 4097, ""]), "an address"),
     ],
 )

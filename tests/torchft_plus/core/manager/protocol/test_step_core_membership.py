@@ -42,7 +42,6 @@ def test_a_quorum_is_adopted_connected_and_configured() -> None:
             quorum_id=7,
             replica_rank=1,
             replica_world_size=3,
-            store_address="b",
             members=["b", "a", "c"],
             contributors=2,
             base=from_head(BASE),

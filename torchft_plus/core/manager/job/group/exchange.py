@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from lighthouse.common.deadlines import START_S
 from torchft_plus.core.communicators.errors import CommunicatorError
+from torchft_plus.core.communicators.stores import SealedStore
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.start import group_store
 from torchft_plus.core.manager.training.outcome import ManagerError
@@ -31,7 +32,7 @@ class GroupExchange:
     def __init__(self, runtime: Runtime, name: str = "job") -> None:
         self._runtime = runtime
         self._name = name
-        self._store: dist.Store | None = None
+        self._store: SealedStore | None = None
         self._calls = 0
         self._place = 0.0
         self.control_thread_runs = True
@@ -110,14 +111,12 @@ class GroupExchange:
         ranks = settings.group_world_size
         return WithinGroup(self._connect(), rank, ranks, settings.bind_host, limit_ms, check)
 
-    def _connect(self) -> dist.Store:
+    def _connect(self) -> SealedStore:
         if self._store is None:
             settings = self._runtime.settings
-            store = group_store.connect(settings)
             # The store may outlive a restart of the group. The leader's address is new each time.
-            self._store = dist.PrefixStore(
-                f"{settings.leader_key}/{store.get(settings.leader_key).decode()}", store
-            )
+            scope = f"{settings.leader_key}/{self._runtime.control_thread.link_address}"
+            self._store = SealedStore(group_store.connect(settings), settings.security.token, scope)
         return self._store
 
     def _check_alive(self, failure: str) -> None:
