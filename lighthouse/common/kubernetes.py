@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 import os
-import ssl
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 from lighthouse.common.addresses import join_address
-from lighthouse.common.web_api import ApiError, call_json, stream_json
+from lighthouse.common.web_api import ApiError, call_json, site_context, stream_json
 
 _KUBERNETES_CALL_S = 10.0
 """The wait for a reply of the Kubernetes API."""
@@ -50,7 +49,7 @@ class KubernetesApi:
         try:
             host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
             self.namespace = (self._account / "namespace").read_text().strip()
-            self._context = ssl.create_default_context(cafile=self._account / "ca.crt")
+            self._context = site_context(self._account / "ca.crt")
         except (KeyError, ValueError, OSError) as error:
             raise ApiError(f"this process is not in a pod with a service account ({error!r})") from error
         self._server = f"https://{join_address(host, port)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import os
 import ssl
 import urllib.error
 import urllib.request
@@ -17,6 +18,18 @@ class ApiError(OSError):
 
     status = 0
     """The HTTP status, or 0 if there was no answer."""
+
+
+def site_context(authority: str | os.PathLike[str] | None) -> ssl.SSLContext:
+    """Return a context that trusts the certificates in the file ``authority``, or else the system's. Raises OSError.
+
+    It checks the chain and the host name as ``kubectl`` and ``etcdctl`` do. Unlike Python 3.13, these do not insist on
+    extensions that the authorities of many clusters lack. Unlike Python 3.12, they can trust an intermediate authority.
+    """
+    context = ssl.create_default_context(cafile=authority)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 def call_json(

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from lighthouse.common.addresses import join_address, parse_address
 from lighthouse.common.kubernetes import KubernetesApi
-from lighthouse.common.web_api import ApiError, call_json
+from lighthouse.common.web_api import ApiError, call_json, site_context
 
 _LEASE_CALL_S = 2.0
 """The wait for a call for a Kubernetes Lease."""
@@ -87,7 +87,7 @@ class Etcd:
         self._context: ssl.SSLContext | None = None
         if tls:
             try:
-                self._context = ssl.create_default_context(cafile=os.environ.get("ETCDCTL_CACERT"))
+                self._context = site_context(os.environ.get("ETCDCTL_CACERT"))
                 if certificate := os.environ.get("ETCDCTL_CERT"):
                     self._context.load_cert_chain(certificate, os.environ.get("ETCDCTL_KEY"))
             except OSError as error:
