@@ -13,6 +13,7 @@ from torchft_plus.core.config import RunFile, secret_arguments
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.paths import for_shell, if_path_for_shell
+from torchft_plus.core.launch.backends.slurm_commands import SITE_VARIABLES
 from torchft_plus.tools.render import slurm_options
 from torchft_plus.tools.render.slurm_scripts import read_part
 
@@ -182,6 +183,7 @@ def batch_script(
             variables["python"] = for_shell(launch.cluster.host_python)
         variables["srun"] = f"({' '.join(map(if_path_for_shell, launch.cluster.srun_options))})"
         variables["folder"] = for_shell(folder)
+        variables["site_variables"] = shlex.quote(SITE_VARIABLES)
     variables["options"] = _array(own)
     variables["identity"] = _identity(run, directory)
     common = [f"--job-name={name}", f"--signal=B:USR1@{options.warning_s}", "--requeue", "--open-mode=append"]
@@ -194,6 +196,8 @@ def batch_script(
         *(f"{key}={value}" for key, value in variables.items()),
         *(_reading_secrets(secret_file) if secret_file else ()),
         "job=$SLURM_JOB_ID",
+        # The submitting shell may have named other clusters than the one on which the job has landed.
+        '[ -z "${SLURM_CLUSTERS:-}" ] || SLURM_CLUSTERS=${SLURM_CLUSTER_NAME:-$SLURM_CLUSTERS}',
         "export TORCHFT_PLUS_CHAIN=${TORCHFT_PLUS_CHAIN:-$job}",
     ]
     return "\n".join([*lines, "", read_part("only_once"), *body, ""])

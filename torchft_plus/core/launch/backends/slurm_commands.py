@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -21,15 +22,23 @@ STEP_OPTIONS = (
     "--export=ALL",
     "--input=none",
 )
+SITE_VARIABLES = "SLURM_(CONF|CONF_SERVER|CLUSTERS|WORKING_CLUSTER|JWT|SACK_.*)"
+"""Matches the variables by which SLURM's commands find the controller and authenticate. ``grep -E`` reads it too."""
+_PREFIXES = ("SLURM_", "SRUN_", "SQUEUE_", "SINFO_", "SCANCEL_")
 
 
 def without_job(environment: Mapping[str, str]) -> dict[str, str]:
     """Drop the variables from which ``srun`` would inherit the resource requests of the launcher's own job."""
-    return {
+    kept = {
         name: value
         for name, value in environment.items()
-        if name == "SLURM_CONF" or not name.startswith(("SLURM_", "SRUN_", "SQUEUE_", "SINFO_", "SCANCEL_"))
+        if not name.startswith(_PREFIXES) or re.fullmatch(SITE_VARIABLES, name)
     }
+    clusters = kept.get("SLURM_CLUSTERS", "")
+    # Given several clusters, scontrol fails, and srun looks for the job only on the first.
+    if ("," in clusters or clusters == "all") and (own := environment.get("SLURM_CLUSTER_NAME")):
+        kept["SLURM_CLUSTERS"] = own
+    return kept
 
 
 def query(words: Sequence[str], environment: Mapping[str, str], job: str, limit_s: float) -> str:

@@ -7,7 +7,6 @@ backs, so that the next launcher finds it again.
 from __future__ import annotations
 
 import logging
-import os
 import re
 from collections.abc import Collection, Mapping
 
@@ -141,8 +140,8 @@ class RunJobs:
         """Cancel the job of an additional host. One that is ending already keeps its time to save."""
         (host,) = allocation
         name = self._job_names[host]
-        if any(extra.name == name for extra in self._extra_jobs()):
-            self._query("scancel", f"--user={os.getuid()}", f"--name={name}")
+        if jobs := [extra.id for extra in self._extra_jobs() if extra.name == name]:
+            self._query("scancel", "--quiet", *jobs)
         self._job_of.pop(host, None)
         self._refusals.pop(host, None)
 

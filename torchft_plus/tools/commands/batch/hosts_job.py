@@ -101,12 +101,13 @@ class HostsJob:
 
     def find(self, patiently: bool = True) -> Job | None:
         """Return the job, unless it has ended."""
-        return self._find(f"--name={self.name}", patiently)
+        return next(iter(self._own_jobs(patiently)), None)
 
     def is_batch_job_preempted(self) -> bool:
         """Return whether the launcher's job is in the grace time of a preemption."""
-        job = self._find(f"--jobs={self._batch_job}", patiently=True)
-        return job is not None and job.state == "RUNNING" and job.is_preempted
+        selection = ("--all", "--me", f"--jobs={self._batch_job}")
+        listed = self.insist("squeue", "--noheader", *selection, f"--Format={decisions.FIELDS}")
+        return any(job.state == "RUNNING" and job.is_preempted for job in map(Job.parse, listed.splitlines()))
 
     def has_later_start(self, restarts: int) -> bool:
         """Return whether the batch job is running again, after more than ``restarts`` requeues."""
@@ -170,12 +171,18 @@ class HostsJob:
 
     def release(self) -> None:
         """Cancel the job, if there is one."""
-        self.insist("scancel", f"--user={os.getuid()}", f"--name={self.name}")
+        if jobs := self._own_jobs(patiently=True):
+            self.insist("scancel", "--quiet", *(job.id for job in jobs))
 
     def _drain(self, job: Job) -> str:
         return _DRAIN.format(hosts=job.id, extra_jobs=extra_jobs_pattern(job.id), grace_s=self._grace_s)
 
-    def _find(self, selection: str, patiently: bool) -> Job | None:
+    def _own_jobs(self, patiently: bool) -> list[Job]:
+        """Return the jobs of this name that have not ended. The option that selects a name differs between releases."""
         ask = self.insist if patiently else self.ask
-        listed = ask("squeue", "--noheader", "--all", "--me", selection, f"--Format={decisions.FIELDS}")
-        return next((job for job in map(Job.parse, listed.splitlines()) if job.state != "COMPLETING"), None)
+        listed = ask("squeue", "--noheader", "--all", "--me", f"--Format=Name:|,{decisions.FIELDS}")
+        prefix = f"{self.name}|"
+        jobs = [
+            Job.parse(line.removeprefix(prefix)) for line in listed.splitlines() if line.startswith(prefix)
+        ]
+        return [job for job in jobs if job.state != "COMPLETING"]

@@ -16,7 +16,7 @@ mkdir -p -- "$folder" && files=$(mktemp -d -- "$folder/nodes-$name.XXXX") || exi
 for node in "${nodes[@]}"; do echo "NodeName=$node NodeAddr=$node"; done >"$files/nodes" || exit 1
 scontrol --all --oneliner show node "$SLURM_JOB_NODELIST" >>"$files/nodes" 2>/dev/null  # A site may hide the addresses.
 touch -- "$files"/{wanted,lost,"launcher-$here.0.log"} && exec 3<"$files/launcher-$here.0.log" 4<"$files/wanted" || exit 1
-unset $(compgen -e | grep -E '^(SLURM|SRUN|SQUEUE|SINFO)_' | grep -vx SLURM_CONF) signal ended result pid wanted lost
+unset $(compgen -e | grep -E '^(SLURM|SRUN|SQUEUE|SINFO)_' | grep -vxE "$site_variables") signal ended result pid wanted lost
 declare -A starts=() starters=() guards=()
 trap 'signal=${signal:-USR1}' USR1
 trap 'signal=TERM ended=1' TERM

@@ -9,6 +9,7 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends import slurm, slurm_growth, slurm_status
 from torchft_plus.core.launch.backends.slurm import SlurmBackend
+from torchft_plus.core.launch.backends.slurm_commands import without_job
 from torchft_plus.core.launch.backends.slurm_growth import RunJobs
 from torchft_plus.core.launch.policy.host_status import Cause, HostPhase
 from torchft_plus.tools.commands.batch import decisions, hosts_job
@@ -27,9 +28,7 @@ class Site:
 
     def query(self, words, *_):
         self.calls.append(" ".join(words))
-        name = next(
-            (word.partition("=")[2] for word in words if word.startswith(("--name=", "--job-name="))), ""
-        )
+        name = next((word.partition("=")[2] for word in words if word.startswith("--job-name=")), "")
         if "--states=all" in words:
             rows = self.jobs.items()
             return "\n".join(
@@ -46,7 +45,7 @@ class Site:
             return f"{job};cluster"
         if words[0] == "scancel":
             for job, row in self.jobs.items():
-                if job in words or row[2] == name:
+                if job in words:
                     row[0] = "COMPLETING"
         return "Partition=gpu" if words[0] == "scontrol" else "1:00:00"
 
@@ -169,11 +168,20 @@ def test_a_drain_ends_early_only_if_it_sees_that_the_agents_have_exited(tmp_path
     assert (tmp_path / "calls").read_text().splitlines() == [*before, "7 8"]
 
 
+@pytest.mark.parametrize(("given", "passed"), [("other", "other"), ("other,own", "own"), ("all", "own")])
+def test_slurms_commands_get_the_sites_variables_and_none_of_the_job(given, passed):
+    names = "CONF CONF_SERVER WORKING_CLUSTER JWT SACK_SOCKET SACK_KEY SACK_JWKS"
+    of_site = {f"SLURM_{name}": "1" for name in names.split()} | {"PATH": "/bin"}
+    of_job = dict.fromkeys(("SLURM_JOB_ID", "SLURM_MEM_PER_CPU", "SLURM_CONFIG_FETCH", "SQUEUE_STATES"), "1")
+    environment = of_site | of_job | {"SLURM_CLUSTERS": given, "SLURM_CLUSTER_NAME": "own"}
+    assert without_job(environment) == of_site | {"SLURM_CLUSTERS": passed}
+
+
 def test_a_hopeless_request_is_refused_although_the_nodes_are_private(monkeypatch):
     def query(words, *_):
         if words[0] == "sinfo":
             raise ConfigError("Access/permission denied")
-        return "7|PENDING|N/A|N/A|PartitionTimeLimit|gpu|2|"
+        return f"{hosts.name}|7|PENDING|N/A|N/A|PartitionTimeLimit|gpu|2|"
 
     monkeypatch.setattr(hosts_job, "query", query)
     hosts = hosts_job.HostsJob("run", "6", 60)

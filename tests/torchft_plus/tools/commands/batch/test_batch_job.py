@@ -76,11 +76,26 @@ def test_a_failed_query_does_not_mean_that_the_nodes_are_gone(monkeypatch):
     def query(*_):
         if failures:
             raise failures.pop()
-        return LINE
+        return f"{hosts.name}|{LINE}"
 
+    hosts = hosts_job.HostsJob("run", "6", 60)
     monkeypatch.setattr(hosts_job, "query", query)
     monkeypatch.setattr(hosts_job, "_RETRY_EVERY_S", 0)
-    assert hosts_job.HostsJob("run", "6", 60).find() == JOB
+    assert hosts.find() == JOB
+
+
+@pytest.mark.parametrize("state", ["PENDING", "COMPLETING"])
+def test_only_the_runs_own_job_is_cancelled(monkeypatch, state):
+    def query(words, *_):
+        calls.append(list(words))
+        jobs = {"a|b": "1|RUNNING", f"{hosts.name}0": "2|RUNNING", hosts.name: f"3|{state}"}
+        return "\n".join(f"{name}|{job}|N/A|N/A|None|gpu|2|" for name, job in jobs.items())
+
+    calls = []
+    hosts = hosts_job.HostsJob("run", "6", 60)
+    monkeypatch.setattr(hosts_job, "query", query)
+    hosts.release()
+    assert calls[1:] == [["scancel", "--quiet", "3"]] * (state == "PENDING")
 
 
 def test_a_requeued_job_names_the_autosave_that_an_earlier_launch_has_left(tmp_path, monkeypatch):

@@ -192,6 +192,19 @@ def test_the_calls_to_the_controller_are_few_at_256_nodes(submit: Submit) -> Non
     assert Path("guard.sh").read_text().endswith("guard 3"), "each of the three asks every 30 s"
 
 
+def test_the_steps_get_the_sites_variables_and_none_of_the_job(
+    submit: Submit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    of_site = {"SLURM_CONF_SERVER": "controller", "SLURM_JWT": "token", "SLURM_SACK_SOCKET": "/run/sack"}
+    of_job = {"SLURM_MEM_PER_CPU": "1", "SLURM_CLUSTERS": "other,own", "SLURM_CLUSTER_NAME": "own"}
+    for name, value in (of_site | of_job).items():
+        monkeypatch.setenv(name, value)
+    launcher = submit(1).launchers()[0][1]
+    variables = Path(f"/proc/{launcher}/environ").read_text().split("\0")
+    passed = dict(one.split("=", 1) for one in variables if one.startswith("SLURM_"))
+    assert passed == of_site | {"SLURM_CLUSTERS": "own"}
+
+
 def test_lost_steps_start_again_within_a_budget_and_never_beside_the_old_launcher(submit: Submit) -> None:
     job = submit(5)
     job.until(lambda: len(job.calls("srun")) == 9)
