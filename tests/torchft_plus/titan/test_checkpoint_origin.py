@@ -1,11 +1,13 @@
 """The torchtitan version that wrote a checkpoint is recognized from the names of its weights."""
 
+import sys
+
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
 from torchft_plus.titan import versions
-from torchft_plus.titan.training.checkpoint_origin import other_version_advice
+from torchft_plus.titan.training.checkpoint_origin import data_ranks_of, other_version_advice
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 KEYS = {
@@ -31,3 +33,15 @@ def test_the_advice_names_the_extra_of_the_writer(writer, installed, tmp_path, m
 def test_an_unreadable_checkpoint_gets_no_advice(tmp_path):
     (tmp_path / ".metadata").write_bytes(b"damaged")
     assert other_version_advice(str(tmp_path)) is None
+
+
+@pytest.mark.filterwarnings("error:.*_fsspec_filesystem is deprecated")
+def test_a_missing_reader_does_not_make_a_checkpoint_look_damaged(tmp_path, monkeypatch):
+    modules = [f"torch.distributed.checkpoint.{name}" for name in ("_fsspec_filesystem", "fsspec_filesystem")]
+    monkeypatch.delitem(sys.modules, modules[0], raising=False)
+    dcp.save({"dataloader.dp_rank_0": torch.zeros(1)}, checkpoint_id=tmp_path, no_dist=True)
+    assert data_ranks_of(f"file://{tmp_path}") == 1
+    for module in modules:
+        monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(ImportError):
+        data_ranks_of(f"file://{tmp_path}")

@@ -78,6 +78,7 @@ def texts_in(path: str, keys: Iterable[str]) -> dict[str, str]:
 
 def _keys(path: str) -> Collection[str]:
     """Return no keys if the checkpoint is damaged, or has another format than torch's. Raise if the storage fails."""
+    _reader_class(path)  # If torch lacks it, the checkpoint must not count as damaged.
     try:
         return _read(path, lambda reader: reader.read_metadata().state_dict_metadata)
     except Exception as error:  # Unpickling may raise anything.
@@ -91,14 +92,17 @@ def _read[T](path: str, read: Callable[[FileSystemReader], T]) -> T:
 
     def attempt() -> T:
         with revealing_errors(path):
-            return read(_reader(path))
+            return read(_reader_class(path)(path))
 
     return retried(attempt, f"the checkpoint {without_password(path)}")
 
 
-def _reader(path: str) -> FileSystemReader:
+def _reader_class(path: str) -> Callable[[str], FileSystemReader]:
     if "://" not in path:
-        return FileSystemReader(path)
-    from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader  # Needs fsspec.
+        return FileSystemReader
+    try:  # These modules need fsspec.
+        from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader
+    except ModuleNotFoundError:  # Older releases of torch have only the private name.
+        from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
 
-    return FsspecReader(path)
+    return FsspecReader

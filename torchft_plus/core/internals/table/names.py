@@ -334,7 +334,7 @@ PRIVATE_NAMES = (
             ),
             Names("torch.distributed.pipelining.schedules:PipelineScheduleSingle", uses="_stage"),
             Names("torch.distributed.pipelining.schedules:PipelineScheduleMulti", uses="_stages"),
-            Names("torch.distributed.checkpoint._fsspec_filesystem", has="FsspecReader"),
+            Names("torch.distributed.checkpoint._fsspec_filesystem", has="FsspecReader", before=(2, 16)),
             Names("torch.distributed._composable.replicate", has="DDP"),
         ),
         checked_by=(Feature.TITAN,),
