@@ -244,8 +244,8 @@ GUESSES = (
     Entry(
         "A pod that its node has not accepted within 60 s is taken to be on a dead node.",
         if_wrong="A pod on a slow node is deleted and scheduled again.",
-        files="core/launch/backends/kubernetes_pods.py",
-        marks="_UNACCEPTED_POD_S",
+        files="core/launch/backends/kubernetes_pods.py core/launch/backends/monarch_pods.py",
+        marks="UNACCEPTED_POD_S",
     ),
     Entry(
         "On SkyPilot, a relative checkpoint folder is assumed to vanish with the cluster, and an absolute one to"

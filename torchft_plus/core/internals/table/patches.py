@@ -946,7 +946,7 @@ SCOPED_PATCHES = (
     Entry(
         "While the launcher runs on Monarch, it takes Monarch's hook for unhandled faults.",
         if_wrong="The loss of a host ends the launcher.",
-        files="core/launch/backends/monarch_agents.py",
+        files="core/launch/backends/monarch_agents.py core/launch/backends/monarch_client.py",
         names=(Names("monarch.actor", has="unhandled_fault_hook"),),
     ),
     Entry(
@@ -961,7 +961,18 @@ SCOPED_PATCHES = (
                 has="_jobs_active",
                 uses="_meshes _port _slurm_args _slurm_job_id _all_hostnames",
             ),
-            Names("monarch._src.job.kubernetes:KubernetesJob", uses="_meshes _namespace"),
+        ),
+    ),
+    Entry(
+        "The launcher renames the mesh of a Monarch job on Kubernetes, lists its pods, and tells the job which are ready.",
+        if_wrong="The run does not start, or a lost group does not return.",
+        files="core/launch/backends/monarch_kubernetes.py core/launch/backends/monarch_client.py",
+        names=(
+            Names(
+                "monarch._src.job.kubernetes:KubernetesJob",
+                has="_kill _wait_for_ready_pods",
+                uses="_meshes _namespace _kubeconfig",
+            ),
         ),
     ),
     Entry(

@@ -171,13 +171,13 @@ def group_of(host: str) -> str:
     return host.removeprefix("host-").rpartition("-")[0]
 
 
-def read_pod(pod: Json) -> Pod:
-    """Read the pod of an agent."""
+def read_pod(pod: Json, container: str = "agent") -> Pod:
+    """Read the pod of an agent, which runs in ``container``."""
     metadata = pod["metadata"]
     status = pod.get("status", {})
     tags = metadata.get("annotations", {}) | metadata.get("labels", {})
     states = _container_states(status, "containerStatuses")
-    agent = states.get("agent", {})
+    agent = states.get(container, {})
     end = agent.get("terminated")
     node = pod["spec"].get("nodeName", "")
     return Pod(
@@ -194,7 +194,7 @@ def read_pod(pod: Json) -> Pod:
         has_ended=status.get("phase") in ("Succeeded", "Failed"),
         has_succeeded=status.get("phase") == "Succeeded",
         has_other_containers=any(
-            name != "agent" and "terminated" not in state for name, state in states.items()
+            name != container and "terminated" not in state for name, state in states.items()
         ),
         agent_runs="running" in agent,
         agent_exit="" if end is None else _exit_text(end),

@@ -12,7 +12,7 @@ from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.kubernetes_objects import Paths, Pod, Write, delete_pod
 from torchft_plus.core.launch.cluster.fleet import Loss
 
-_UNACCEPTED_POD_S = 60.0
+UNACCEPTED_POD_S = 60.0
 """The wait for a Kubernetes node to take a host's new pod. Then the launcher deletes the pod."""
 
 
@@ -89,7 +89,7 @@ class HostPods:
         would stay there for the 30 minutes of its toleration.
         """
         overdue = {
-            uid for uid, since_s in self._unaccepted_since_s.items() if now_s - since_s > _UNACCEPTED_POD_S
+            uid for uid, since_s in self._unaccepted_since_s.items() if now_s - since_s > UNACCEPTED_POD_S
         }
         writes: list[Write] = []
         for uid in sorted(overdue.union(self._given_up.values()).difference(self._lingering)):

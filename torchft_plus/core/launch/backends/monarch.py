@@ -19,7 +19,7 @@ def make(context: BackendContext) -> Backend:
     if importlib.util.find_spec("monarch") is None:
         raise ConfigError(
             'launch.backend is "monarch", which is not installed: pip install "torchft-plus[monarch]". '
-            "Monarch 0.7 needs Python 3.12 or 3.13."
+            "On Python 3.14, that needs Monarch 0.8.1 or newer."
         )
     monarch: Any = importlib.import_module("monarch.actor")
     run = context.run

@@ -13,9 +13,12 @@ import logging
 import math
 import os
 import queue
+import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from lighthouse.common.deadlines import START_S
@@ -63,24 +66,22 @@ class FaultFilter:
             self._users_hook(failure)
 
 
-class MeshAgents:
-    """Starts each agent from a thread of its own. From then on, the agent's heartbeats show whether its host is alive.
+@dataclass(frozen=True, slots=True)
+class AgentStart:
+    """What a host needs to start its agent."""
 
-    Args:
-        mesh: The ``HostMesh``. If it has too few machines, as this machine's own mesh does, hosts share them.
-        hosts: The host names, in the order of the mesh.
-        faults: The run's filter.
-    """
+    words: list[str]
+    variables: dict[str, str] = field(repr=False)
+    directory: str
+    log: str
 
-    def __init__(self, mesh: Any, hosts: Sequence[str], faults: FaultFilter) -> None:
-        self._mesh = mesh
-        self._hosts = hosts
-        self._faults = faults
-        self._actors: Any = importlib.import_module("torchft_plus.core.launch.backends.monarch_actors")
+
+class Agents(ABC):
+    """Starts each agent from a thread of its own. From then on, the agent's heartbeats show whether its host is alive."""
+
+    def __init__(self) -> None:
         self.machines: dict[str, str] = {}
         """The name of each host's machine, once Monarch has reached it."""
-        self.steps: dict[str, WorkerStep] = {}
-        """Likewise the job step of each host's worker, if it has one that is not also the launcher's."""
         self._threads: dict[str, threading.Thread] = {}
         self._losses: queue.SimpleQueue[Loss] = queue.SimpleQueue()
         self._awaited: set[str] = set()
@@ -96,11 +97,19 @@ class MeshAgents:
         is_starting = host in self._threads and self._threads[host].is_alive()
         if is_starting or self._is_over.is_set():
             return False
-        self._awaited.add(host)
+        self.expect(host)
         thread = threading.Thread(target=self._start, args=(host, command), name=host, daemon=True)
         thread.start()
         self._threads[host] = thread
         return True
+
+    def expect(self, host: str) -> None:
+        """Note that the host needs an agent, until ``admit``."""
+        self._awaited.add(host)
+
+    @abstractmethod
+    def run(self, host: str, start: AgentStart) -> None:
+        """Start the agent that is expected, and wait until it has connected or ended. Raise any error if that fails."""
 
     def admit(self, host: str) -> None:
         """See ``Backend.admit``."""
@@ -125,22 +134,61 @@ class MeshAgents:
             thread.join(max(0.0, end_s - time.monotonic()))
 
     def _start(self, host: str, command: AgentCommand) -> None:
+        variables = {
+            name: value
+            for name, value in command.host_environment().items()
+            if name.startswith("TORCHFT_PLUS_")
+        }
+        words = command.words(host, shared_folder=False)
         try:
-            self._result(self._mesh.initialized)
-            machine = self._mesh.flatten("hosts").slice(hosts=self._hosts.index(host) % self._mesh.size())
-            self._faults.cover(host)
-            process = machine.spawn_procs(name=_NAME)
-            self._result(process.initialized)
-            try:
-                self._run_starter(process.spawn(_NAME, self._actors.AgentStarter), host, command)
-            finally:
-                with contextlib.suppress(Exception):  # A mesh that has failed may fail to stop.
-                    process.stop().get(deadlines.RELEASE_HOSTS_S)  # In one wait, since a timeout cancels it.
-                    self._faults.uncover(host)
+            self.run(host, AgentStart(words, variables, os.getcwd(), str(command.log_of(host))))
         except Exception as error:  # noqa: BLE001 - Monarch's errors have no common class.
             self._report_failure(host, brief(error))
 
-    def _run_starter(self, starter: Any, host: str, command: AgentCommand) -> None:
+    def _report_failure(self, host: str, why: str) -> None:
+        """Report a host whose first agent cannot start as lost, and otherwise only warn.
+
+        A failed start says nothing about an earlier agent of the host, which may be paused or cut off.
+        """
+        if host not in self._seen:
+            self._losses.put(Loss(host, f"Monarch cannot start its agent: {why}"))
+        elif host not in self._warned and not self._is_over.is_set():
+            self._warned.add(host)
+            logger.warning("Monarch cannot start another agent on %s: %s", host, why)
+
+
+class MeshAgents(Agents):
+    """Uses this process's Monarch client.
+
+    Args:
+        mesh: The ``HostMesh``. If it has too few machines, as this machine's own mesh does, hosts share them.
+        hosts: The host names, in the order of the mesh.
+        faults: The run's filter.
+    """
+
+    def __init__(self, mesh: Any, hosts: Sequence[str], faults: FaultFilter) -> None:
+        super().__init__()
+        self._mesh = mesh
+        self._hosts = hosts
+        self._faults = faults
+        self._actors: Any = importlib.import_module("torchft_plus.core.launch.backends.monarch_actors")
+        self.steps: dict[str, WorkerStep] = {}
+        """The job step of each worker that Monarch has reached, if it has one that is not also the launcher's."""
+
+    def run(self, host: str, start: AgentStart) -> None:
+        self._result(self._mesh.initialized)
+        machine = self._mesh.flatten("hosts").slice(hosts=self._hosts.index(host) % self._mesh.size())
+        self._faults.cover(host)
+        process = machine.spawn_procs(name=_NAME)
+        self._result(process.initialized)
+        try:
+            self._run_starter(process.spawn(_NAME, self._actors.AgentStarter), host, start)
+        finally:
+            with contextlib.suppress(Exception):  # A mesh that has failed may fail to stop.
+                process.stop().get(deadlines.RELEASE_HOSTS_S)  # In one wait, since a timeout cancels it.
+                self._faults.uncover(host)
+
+    def _run_starter(self, starter: Any, host: str, start: AgentStart) -> None:
         """Start an agent, under SLURM in a job step of its own if that is possible."""
         self._result(starter.initialized)
         step = self._locate(starter, host)
@@ -148,11 +196,11 @@ class MeshAgents:
         if step is not None and not step.has_whole_node:
             blocker = "Monarch's worker runs in a container, or shares its node"
         elif step is not None:
-            failure = self._run_agent(starter, host, command, step)
+            failure = self._run_agent(starter, host, start, step)
             if failure is None:
                 return
             blocker = failure.reason
-        if (failure := self._run_agent(starter, host, command, None)) is not None:
+        if (failure := self._run_agent(starter, host, start, None)) is not None:
             self._losses.put(failure)
         elif blocker and host not in self._awaited and not self._is_over.is_set():
             _warn_of_shared_step(blocker)
@@ -166,18 +214,12 @@ class MeshAgents:
         return step
 
     def _run_agent(
-        self, starter: Any, host: str, command: AgentCommand, beside: WorkerStep | None
+        self, starter: Any, host: str, start: AgentStart, beside: WorkerStep | None
     ) -> Loss | None:
         """Start an agent, and watch it until it has connected. Return its loss if it fails before that."""
         if self._is_over.is_set():
             return None
-        variables = {
-            name: value
-            for name, value in command.host_environment().items()
-            if name.startswith("TORCHFT_PLUS_")
-        }
-        words = command.words(host, shared_folder=False)
-        call = starter.start.call_one(words, variables, os.getcwd(), str(command.log_of(host)), beside)
+        call = starter.start.call_one(start.words, start.variables, start.directory, start.log, beside)
         if blocker := self._result(call):
             if beside is None:
                 raise OSError(blocker)
@@ -193,17 +235,6 @@ class MeshAgents:
         elif beside is not None:
             self._result(starter.detach.call_one())
         return None
-
-    def _report_failure(self, host: str, why: str) -> None:
-        """Report a host whose first agent cannot start as lost, and otherwise only warn.
-
-        A failed start says nothing about an earlier agent of the host, which may be paused or cut off.
-        """
-        if host not in self._seen:
-            self._losses.put(Loss(host, f"Monarch cannot start its agent: {why}"))
-        elif host not in self._warned and not self._is_over.is_set():
-            self._warned.add(host)
-            logger.warning("Monarch cannot start another agent on %s: %s", host, why)
 
     def _result(self, future: Any) -> Any:
         """Wait for one of Monarch's futures, but only briefly after ``stop``."""
@@ -226,6 +257,15 @@ def result_of(future: Any, end_s: Callable[[], float]) -> Any:
         with contextlib.suppress(TimeoutError):
             return future.get(POLL_S)
     raise TimeoutError("the host does not answer")
+
+
+def listens(node: str, port: int) -> bool:
+    """Return whether a worker accepts connections. Monarch never returns to one that has not listened in time."""
+    try:
+        socket.create_connection((node, port), deadlines.CLEAN_UP_S).close()
+    except OSError:
+        return False
+    return True
 
 
 def brief(error: BaseException) -> str:

@@ -70,8 +70,8 @@ class JobFunction:
             self.check_sizes(sizes)
         if is_a(job, "KubernetesJob") and any(_share_pods(job, other) for other in others):
             raise ConfigError(
-                f"{self.name} has returned two KubernetesJobs with the same pods: give it a parameter for the group's"
-                " number, and put that into the mesh's name."
+                f"{self.name} has returned two KubernetesJobs that attach to the same pods: give it a parameter for the"
+                " group's number, and put that into the mesh's name or label_selector."
             )
         return job
 
@@ -111,6 +111,7 @@ def _requested_sizes(job: Any) -> list[int] | None:
 
 def _share_pods(job: Any, other: Any) -> bool:
     def pods(one: Any) -> list[tuple[str, str]]:
-        return [(one._namespace, mesh["label_selector"]) for mesh in one._meshes.values()]
+        attached = (mesh for mesh in one._meshes.values() if not mesh["provisioned"])
+        return [(one._namespace, mesh["label_selector"]) for mesh in attached]
 
-    return is_a(other, "KubernetesJob") and pods(job) == pods(other)
+    return is_a(other, "KubernetesJob") and any(selected in pods(other) for selected in pods(job))

@@ -31,7 +31,7 @@ class JobGuard:
                 # In a session of its own, it gets none of the terminal's signals.
                 self._process = subprocess.Popen(
                     [sys.executable, "-P", __file__],
-                    env=os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                    env=child_environment(),
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
@@ -59,6 +59,11 @@ class JobGuard:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.write(pickle.dumps((key, pickled_job)))
             self._process.stdin.flush()
+
+
+def child_environment() -> dict[str, str]:
+    """Return the environment for a process that loads a pickled job, and so must find the script's modules."""
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
 
 
 def _serve(pipe: BinaryIO) -> None:

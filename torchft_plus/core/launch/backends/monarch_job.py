@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-import socket
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -20,9 +19,11 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.monarch_agents import (
     POLL_S,
+    Agents,
     FaultFilter,
     MeshAgents,
     brief,
+    listens,
     logger,
     result_of,
 )
@@ -63,7 +64,7 @@ class Submission:
     def __init__(self, job: Any, hosts: Allocation, context: JobContext) -> None:
         self.job = job
         self.hosts = hosts
-        self.agents: MeshAgents | None = None
+        self.agents: Agents | None = None
         """Set once the workers answer."""
         self._context = context
         self._number = next(_numbers)
@@ -74,7 +75,7 @@ class Submission:
         self._lock = threading.Lock()
         self._is_in_doubt = threading.Event()
         self._thread = threading.Thread(target=self._serve, name=f"job of {hosts[0]}", daemon=True)
-        if is_a(job, "SlurmJob") or is_a(job, "SSHJob"):
+        if any(is_a(job, kind) for kind in ("SlurmJob", "PBSJob", "SSHJob")):
             # Monarch never connects to a second worker at one address, and a new job often gets an earlier job's node.
             job._port += self._number % min(_PORTS, 65536 - job._port)
 
@@ -119,7 +120,7 @@ class Submission:
         if not was_applied:
             return
         try:
-            self.job.kill()
+            self._kill()
         except NotImplementedError:
             pass  # A KubernetesJob that has only attached to pods leaves them to their owner.
         except Exception as error:
@@ -127,11 +128,19 @@ class Submission:
             raise ConfigError(f"the job of {self.hosts[0]} could not be ended: {brief(error)}.") from error
         self._context.guard.remove(self._number)
 
+    def _kill(self) -> None:
+        self.job.kill()
+
+    def _may_exist_after(self, error: Exception) -> bool:
+        """Return whether ``apply`` may have created something before this error, and ``_kill`` can end that."""
+        return False
+
     def _apply(self) -> bool:
         """Submit the job. Return whether it exists and is still wanted."""
         try:
             self.job.apply()
         except Exception as error:  # noqa: BLE001 - Monarch's errors have no common class.
+            self._is_applied = self._may_exist_after(error)
             self.fail(f"{self._subject} was refused: {brief(error)}")
             return False
         try:
@@ -146,8 +155,8 @@ class Submission:
         if not self._apply():
             with contextlib.suppress(ConfigError):
                 self.end()
-        elif self._attach():
-            self._watch()
+        else:
+            self._watch_job()
 
     def _attach(self) -> bool:
         """Connect to the workers, and return whether that has worked."""
@@ -165,11 +174,13 @@ class Submission:
         self._status = HostStatus(HostPhase.RUNNING)
         return True
 
-    def _watch(self) -> None:
-        """Ask the job whether it runs, but only while an agent is missing.
+    def _watch_job(self) -> None:
+        """Connect to the workers. Then ask the job whether it runs, but only while an agent is missing.
 
-        Its word alone must not end a group that trains: a KubernetesJob also says no if its API server has an error.
+        Its word alone must not end a group that trains, because it may also say no if its scheduler has an error.
         """
+        if not self._attach():
+            return
         if self._says_it_runs() is False:
             return  # A job that Monarch must not cache may always say so.
         while self._is_in_doubt.wait() and not self._is_over.wait(POLL_S):
@@ -270,9 +281,9 @@ class SlurmSubmission(Submission):
         self.job._all_hostnames = list(self._started.nodes)
         self.job._jobs_active = lambda: True
         end_s = time.monotonic() + self._context.start_s
-        # Monarch never returns to a worker that has not listened in time. Through a gateway, we cannot tell.
+        # Through a gateway, we cannot tell whether a worker listens.
         for node in () if self.job._requires_sidecar_gateway() else self._started.nodes:
-            while not _listens(node, self.job._port):
+            while not listens(node, self.job._port):
                 if self._is_over.wait(POLL_S):
                     return
                 if time.monotonic() > end_s:
@@ -285,11 +296,3 @@ def with_excluded(arguments: Sequence[str], nodes: Sequence[str]) -> list[str]:
     """Return ``sbatch`` options that also exclude ``nodes``. Only the last such option counts."""
     lists = re.findall(r"(?:^|\s)(?:--exclude[= ]\s*|-x\s*)(\S+)", " ".join(arguments))
     return [*arguments, f"--exclude={','.join([*lists[-1:], *nodes])}"]
-
-
-def _listens(node: str, port: int) -> bool:
-    try:
-        socket.create_connection((node, port), deadlines.CLEAN_UP_S).close()
-    except OSError:
-        return False
-    return True

@@ -13,6 +13,7 @@ from torchft_plus.core.launch.backends.monarch_agents import FaultFilter, logger
 from torchft_plus.core.launch.backends.monarch_function import JobFunction, is_a
 from torchft_plus.core.launch.backends.monarch_guard import JobGuard
 from torchft_plus.core.launch.backends.monarch_job import JobContext, SlurmSubmission, Submission
+from torchft_plus.core.launch.backends.monarch_kubernetes import KubernetesSubmission
 from torchft_plus.core.launch.backends.scheduler_thread import SchedulerThread
 from torchft_plus.core.launch.backends.slurm_status import ListedJob, list_jobs
 from torchft_plus.core.launch.cluster.fleet import Loss
@@ -154,6 +155,8 @@ class JobScheduler:
             return
         if is_a(job, "SlurmJob"):
             submission = SlurmSubmission(job, allocation, self._context, avoided)
+        elif is_a(job, "KubernetesJob"):
+            submission = KubernetesSubmission(job, allocation, self._context)
         else:
             submission = Submission(job, allocation, self._context)
         self.submissions = {**self.submissions, **dict.fromkeys(allocation, submission)}
@@ -184,9 +187,6 @@ class JobScheduler:
             logger.warning("The scheduler is slow to end the run's jobs: check that none of them stays.")
 
     def _new_job(self, allocation: Allocation) -> Any:
-        if any(one.hosts == allocation and is_a(one.job, "KubernetesJob") for one in self._retired):
-            # The next attempt to delete its mesh would hit the new one, which has the same name.
-            raise ConfigError("its last KubernetesJob could not be deleted.")
         function = self._context.function
         in_use = [submission.job for submission in self.submissions.values()]
         return function.checked(function.call(self._allocations.index(allocation)), in_use)
