@@ -4,16 +4,28 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rich.console import Console
+from rich.text import Text
+
+from lighthouse.common import strict_paths
+from lighthouse.common.exit_status import TRY_AGAIN
 from torchft_plus.core.config import ConfigError, RunFile
+from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.secret_arguments import with_values
+from torchft_plus.core.launch import run_id
 from torchft_plus.core.launch.display.view import standard_console
+from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
+from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict
-from torchft_plus.tools.runs.run import load_for_launch, train
+from torchft_plus.core.process.own_saves import RUN_ID_VARIABLE
+from torchft_plus.tools.commands.batch.decisions import MAX_RETRIES
+from torchft_plus.tools.runs.run import folder_of, load_for_launch, train
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh  # pyright: ignore[reportMissingImports]
@@ -30,6 +42,7 @@ def run_job(
 
     This process is the launcher, and prints the progress to standard output. During the call, Ctrl-C, SIGTERM, SIGHUP and
     SIGUSR1 stop the run gracefully. A run that fails or is stopped raises no exception, so check ``exit_code``.
+    Under Monarch, a run that ends with status 75 is tried again up to five times, and the verdict is that of the last try.
 
     Args:
         file: The run file. Its ``launch.backend`` says where the groups run.
@@ -51,11 +64,43 @@ def run_job(
         )
     run = _load(Path(file), with_values(overrides, os.environ), hosts)
     if not run.launch.rehearse:
-        return train(run, os.environ, standard_console())
+        conduct = _train_in_tries if run.launch.cluster.backend == "monarch" else train
+        return conduct(run, os.environ, standard_console())
     # It imports torch, which a launcher does not need.
     from torchft_plus.tools.verify.rehearsal.session import rehearse
 
     return rehearse(run, os.environ, standard_console())
+
+
+def _train_in_tries(run: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
+    """Like ``train``, but launch again after status 75, because no scheduler restarts a Monarch script."""
+    first = folder_of(for_launcher(run, environment))
+    folders = [first, *(Path(f"{first}-try-{number}") for number in range(2, MAX_RETRIES + 2))]
+    adopted = None
+    if run.launch.cluster.adopt:  # An earlier script may have begun a later try.
+        while folders[1:] and strict_paths.exists(folders[1] / "events"):
+            del folders[0]
+        adopted = read_history(folders[0], skim=True).description
+    # With one id for all tries, what applies once to a run, such as load_step, is not repeated.
+    own_id = run_id.of_launch(run, environment) if adopted is None else adopted.text("run_id")
+    environment = {**environment, RUN_ID_VARIABLE: own_id}
+
+    def train_in(folder: Path) -> Verdict:
+        launch = replace(run.launch, folder=escape(str(folder)))
+        return train(replace(run, launch=launch), environment, console)
+
+    verdict = train_in(folders[0])
+    for folder in folders[1:]:
+        if verdict.exit_code != TRY_AGAIN:
+            break
+        console.print(Text(f"\nThe run is tried again, in {folder}."), soft_wrap=True)
+        environment[CONTINUES_VARIABLE] = str(verdict.folder)
+        try:
+            verdict = train_in(folder)
+        except ConfigError as error:
+            console.print(Text(f"That try cannot start: {error}"), soft_wrap=True)
+            break
+    return verdict
 
 
 def _is_words(value: Sequence[object] | None) -> bool:

@@ -13,6 +13,10 @@ import pytest
 
 from torchft_plus import ConfigError, run_job
 from torchft_plus.core.launch.host.ports import PortPicker
+from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
+from torchft_plus.core.launch.verdict import Verdict
+from torchft_plus.core.process.own_saves import RUN_ID_VARIABLE
+from torchft_plus.tools.commands import run_job as module
 
 
 @pytest.fixture(autouse=True)
@@ -77,6 +81,45 @@ def test_a_wrong_argument_raises_and_creates_nothing(arguments, error, message):
     with pytest.raises(error, match=message):
         run_job(**{"file": "run.toml"} | arguments)
     assert os.listdir() == ["run.toml"]
+
+
+def tries_of(monkeypatch, results, *overrides):
+    """Return the exit code, and the folder's name and the run's id of each try. ``results`` are those of the tries."""
+    results = iter(results)
+    tries = []
+
+    def train(run, environment, console):
+        folder = Path(run.launch.folder)
+        if tries:
+            assert Path(environment[CONTINUES_VARIABLE]).name == tries[-1][0]
+        tries.append((folder.name, environment.get(RUN_ID_VARIABLE)))
+        if isinstance(result := next(results), Exception):
+            raise result
+        return Verdict(exit_code=result, message="", folder=folder, summary={})
+
+    monkeypatch.setattr(module, "train", train)
+    return run_job("run.toml", ["--launch.backend=monarch", "--launch.folder=a", *overrides]).exit_code, tries
+
+
+@pytest.mark.parametrize(
+    ("results", "exit_code"),
+    [([0], 0), ([1], 1), ([75, 75, 0], 0), ([75, 130], 130), ([75] * 6, 75), ([75, ConfigError("no")], 75)],
+)
+def test_status_75_leads_to_another_try_of_the_same_run_under_monarch(monkeypatch, results, exit_code):
+    code, tries = tries_of(monkeypatch, results)
+    folders, ids = zip(*tries, strict=True)
+    assert code == exit_code
+    assert folders == ("a", *(f"a-try-{number + 1}" for number in range(1, len(results))))
+    assert ids[0] and set(ids) == {ids[0]}
+    assert tries_of(monkeypatch, [0])[1][0][1] != ids[0], "another call is another run"
+
+
+def test_a_script_adopts_the_latest_try(monkeypatch):
+    assert tries_of(monkeypatch, [0], "--launch.adopt=true")[1][0][0] == "a"
+    for name in ("a", "a-try-2"):
+        Path(name, "events").mkdir(parents=True)
+    _, tries = tries_of(monkeypatch, [75, 0], "--launch.adopt=true")
+    assert [folder for folder, _ in tries] == ["a-try-2", "a-try-3"]
 
 
 def test_another_thread_is_refused():
