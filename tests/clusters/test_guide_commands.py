@@ -49,7 +49,14 @@ RUN_BY = {
         HOSTS,
         "Monarch",
     ): "test_monarch.py::test_a_new_job_may_have_the_old_node_and_the_last_cancelled_job_saves",
-    (HOSTS, "SkyPilot"): "test_skypilot.py::test_sky_launch_trains_on_slurm_and_restarts_a_killed_agent",
+    (
+        HOSTS,
+        "SkyPilot",
+    ): "test_skypilot.py::test_sky_jobs_launch_recovers_a_lost_task_while_the_other_group_trains",
+    (HOSTS, "Monarch on Kubernetes"): (
+        "test_monarch_kubernetes.py::"
+        "test_torchtitan_under_monarch_ends_with_the_stock_jobs_weights_after_a_deleted_pod_and_a_dead_node"
+    ),
     (HOSTS, "Start the agents yourself"): (
         "test_other_backends.py::test_a_successor_keeps_a_drain_and_the_ranks_find_its_lighthouse"
     ),
@@ -144,6 +151,7 @@ def enter_project(page: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> N
     text = next(one.text for one in guide_commands.all_blocks(source) if one.text.startswith("run = "))
     (folder / "my_run.toml").write_text(text)
     (folder / "my_recipes.py").write_text(guide_commands.blocks(TITAN, "Run a recipe", "python")[0])
+    (folder / "sky.yaml").write_text(guide_commands.blocks(HOSTS, "SkyPilot", "yaml")[0])
     for name in ("configs", "docs"):
         if not (folder / name).exists():
             (folder / name).symlink_to(ROOT / name)
