@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from lighthouse.common import ownership, strict_paths
+from lighthouse.common.buckets import BucketLog, is_on_bucket
 from lighthouse.common.io_queue import IoQueue
 
 LIMIT_VARIABLE = "TORCHFT_PLUS_LOG_FILE_BYTES"
@@ -108,7 +109,7 @@ class QueuedLog:
         self._is_used = False
         self._unqueued = Gap()
         # These two belong to the I/O queue's thread.
-        self._file: LogFile | None = None
+        self._file: LogFile | BucketLog | None = None
         self._unwritten = Gap()
 
     def append(self, data: bytes) -> None:
@@ -138,7 +139,10 @@ class QueuedLog:
         """Called with the file's size after each write."""
 
     def _write(self, before: Gap, data: bytes) -> None:
-        file = self._file = self._file or LogFile(self.path, self._limit_bytes)
+        if self._file is None:
+            kind = BucketLog if is_on_bucket(self.path.parent) else LogFile
+            self._file = kind(self.path, self._limit_bytes)
+        file = self._file
         self._widen_gap(before)
         if self._unwritten.size_bytes and file.append(description := self._describe(self._unwritten)):
             self._unwritten = Gap()

@@ -169,7 +169,13 @@ class Mount:
     """One host's mount, at ``path``. Its public attributes may be changed at any time."""
 
     def __init__(
-        self, folder: Path, path: Path, cache_s: float = 0.0, revalidates: bool = True, delay_s: float = 0.0
+        self,
+        folder: Path,
+        path: Path,
+        cache_s: float = 0.0,
+        revalidates: bool = True,
+        delay_s: float = 0.0,
+        is_bucket: bool = False,
     ) -> None:
         self.path = path
         self.cache_s = cache_s
@@ -178,6 +184,8 @@ class Mount:
         """Whether each open asks the server again, as NFS does by default. False is NFS's ``nocto``."""
         self.delay_s = delay_s
         """The time of each request that the cache cannot answer."""
+        self.is_bucket = is_bucket
+        """Whether a file can only be written whole, and has no second name."""
         self.hangs = False
         """Requests wait. As on a hard NFS mount, only SIGKILL ends the wait."""
         self.fault: Callable[[str, str], int | None] = lambda operation, path: None
@@ -399,6 +407,8 @@ class Mount:
         self._note_own_change(parent, old)
 
     def _on_link(self, parent, body):
+        if self.is_bucket:
+            raise OSError(errno.ENOTSUP, "link")
         source = self._path_of(struct.unpack_from("Q", body)[0])
         name = body[8:-1]
         options = {"dst_dir_fd": self._nodes[parent], "follow_symlinks": True}
@@ -423,6 +433,8 @@ class Mount:
             operation = "write" if flags & os.O_TRUNC else "setattr"
             if self.fault(operation, os.readlink(path)) == errno.EROFS:
                 raise OSError(errno.EROFS, operation)
+            if self.is_bucket and not flags & os.O_TRUNC:
+                raise OSError(errno.ENOTSUP, operation)
         handle = os.open(path, flags)
         if flags & os.O_TRUNC:
             self._attributes(node, fresh=True)
@@ -437,6 +449,8 @@ class Mount:
         handle, offset, size = struct.unpack_from("QQI", body)
         grows = offset + size > os.fstat(handle).st_size
         self._ask("write" if grows else "setattr", node)
+        if self.is_bucket and offset != os.fstat(handle).st_size:
+            raise OSError(errno.ENOTSUP, "write")
         written = os.pwrite(handle, body[40 : 40 + size], offset)
         self._attributes(node, fresh=True)
         return struct.pack("II", written, 0)

@@ -1,4 +1,4 @@
-"""Recognizes a mount that shows every file as writable by all, as Azure Files does. No ``chmod`` helps there."""
+"""Recognizes a mount that cannot keep a file private, such as Azure Files or a bucket's. No ``chmod`` helps there."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 from lighthouse.common import ownership
+from lighthouse.common.buckets import is_on_bucket
 from torchft_plus.core.config import ConfigError
 
 WARNING = (
@@ -17,6 +18,11 @@ WARNING = (
 
 
 def is_on_open_mount(folder: Path) -> bool:
+    """Return whether others may read even a private file in ``folder``."""
+    return is_on_bucket(folder) or is_writable_by_all(folder)
+
+
+def is_writable_by_all(folder: Path) -> bool:
     """Return whether every user may write to ``folder``, and even to a private file in it."""
     try:
         if not folder.stat().st_mode & stat.S_IWOTH:

@@ -81,7 +81,7 @@ def make_folder(run: RunFile) -> Path:
     folder = folder_of(run)
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-        if folder.stat().st_mode & stat.S_IWOTH and not open_mounts.is_on_open_mount(folder):
+        if folder.stat().st_mode & stat.S_IWOTH and not open_mounts.is_writable_by_all(folder):
             raise ConfigError(
                 f"launch.folder {folder} can be written by every user: name a new folder within it."
             )
@@ -213,7 +213,7 @@ def supervise(
         raise RunEnded(folder, history.over.integer("exit_code"))
     check_adoptable(run_file, history, folder)
     console.print(Text(f"run folder: {folder}"), soft_wrap=True)
-    if open_mounts.is_on_open_mount(folder):
+    if open_mounts.is_writable_by_all(folder):
         console.print(Text(open_mounts.WARNING), soft_wrap=True)
     # Every run gets TorchTitan's figures, because launch.command may start the plugin too.
     view = View(console, run_file.steps, run_file.fault_tolerance.steps_per_commit, Figures())

@@ -13,15 +13,19 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from lighthouse.common.addresses import BIND_VARIABLE, is_interface, numeric
+from lighthouse.common.buckets import is_on_bucket
 from lighthouse.common.io_queue import IoQueue
+from lighthouse.common.log_file import limit_of
 from torchft_plus.core.config import RunFile, secret_arguments
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.background_io import submit_io
 from torchft_plus.core.launch.cluster.fleet import Loss
+from torchft_plus.core.launch.host.output import Output
 from torchft_plus.core.launch.policy.host_status import Allocation, HostStatus, Offer, Protection
 
 
@@ -237,7 +241,7 @@ def start_detached(
     with contextlib.ExitStack() as files:
         output = subprocess.DEVNULL
         with contextlib.suppress(OSError):  # Start the agent even if the disk is full.
-            output = files.enter_context(log.open("ab"))
+            output = files.enter_context(_relayed_to(log) if is_on_bucket(log) else log.open("ab"))
         # A separate session lets the command, the agent and its ranks outlive the launcher.
         process = subprocess.Popen(
             words,
@@ -251,6 +255,13 @@ def start_detached(
     with contextlib.suppress(OSError), process.stdin:
         process.stdin.write(stdin)
     return process
+
+
+def _relayed_to(log: Path) -> BinaryIO:
+    """Return a pipe whose data reaches ``log`` for as long as this process lives."""
+    reading, writing = os.pipe()
+    Output(reading, log, limit_of(os.environ))
+    return open(writing, "wb")
 
 
 def last_line(log: Path) -> str:

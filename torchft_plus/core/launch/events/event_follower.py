@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from lighthouse.common import event_link
+from lighthouse.common import buckets, event_link
 from lighthouse.common.deadlines import LOG_CLOSE_S, LOGS_AT_EXIT_S
 from lighthouse.common.events import EventLog, event_line
 from lighthouse.common.io_queue import IoQueue, flush_all
@@ -115,6 +115,10 @@ class EventFollower:
     def after_writes(self, callback: Callable[[], None]) -> None:
         """Call back on another thread when the lines so far have been written, unless the queue is full."""
         self._io_queue.submit(callback)
+
+    def after_uploads(self, callback: Callable[[], None]) -> None:
+        """Like ``after_writes``, but on a bucket also wait until the lines are uploaded. The callback must not block."""
+        self.after_writes(partial(buckets.after_uploads, callback))
 
     def close(self) -> None:
         """Take the last lines, and wait until all of this process's logs are written."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import lighthouse
 from lighthouse.common.addresses import join_address, parse_address
+from lighthouse.common.buckets import is_on_bucket
 from lighthouse.common.event_schema import StoreState
 from lighthouse.history.event import Event
 from torchft_plus.core.config import RunFile
@@ -69,7 +70,9 @@ class LighthouseProcess:
         self._table = run.lighthouse
         self._arguments = quorum_arguments(run)
         self._folder = folder
-        self._store = run.lighthouse.store or str(folder / "lighthouse.sqlite")
+        # A bucket would give a successor an outdated store, if SQLite works there at all.
+        default_store = "memory" if is_on_bucket(folder) else str(folder / "lighthouse.sqlite")
+        self._store = run.lighthouse.store or default_store
         self._is_store_optional = not (run.lighthouse.store or _may_get_rival(run.launch.cluster))
         # The launcher has resolved these variables into ``run``, or has decided that they do not apply.
         inherited = {name: value for name, value in environment.items() if name not in OF_LIGHTHOUSE.values()}
