@@ -10,6 +10,7 @@ import json
 import shlex
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from cluster_run import ROOT, ClusterRun
@@ -19,8 +20,9 @@ from ssh_server import Ssh
 from support import offline
 
 ENVIRONMENT = ROOT / ".venv-skypilot"
-CLUSTER = "demo"
 _USER = "0123abcd"
+# SkyPilot puts no controller on SLURM, so its server also controls the managed jobs.
+_CONFIGURATION = "allowed_clouds: [slurm]\njobs: {controller: {consolidation_mode: true}}\n"
 
 
 def _write(path: Path, text: str) -> None:
@@ -31,7 +33,7 @@ def _write(path: Path, text: str) -> None:
 def make_home(home: Path) -> dict[str, str]:
     """Configure SkyPilot in ``home``, and return the whole environment for its commands."""
     assert (ENVIRONMENT / "bin/sky").exists(), "scripts/test --long installs SkyPilot"
-    _write(home / ".sky/config.yaml", "allowed_clouds: [slurm]\n")
+    _write(home / ".sky/config.yaml", _CONFIGURATION)
     _write(home / ".sky/version_cache.json", json.dumps({"cached_at": time.time()}))
     _write(home / ".sky/catalogs/v8/common/accelerators.csv", "AcceleratorName,Clouds\nMI300X,['Slurm']\n")
     _write(home / "uv.toml", "offline = true\n[pip]\nno-deps = true\n")
@@ -53,13 +55,13 @@ class SkyPilotOnSlurm(SlurmCluster):
 
     SkyPilot logs in as root, because it lists the partitions and nodes, which the ordinary user may not.
     Root's home is within ``folder``, because SkyPilot edits the .bashrc and authorized_keys there.
+    ``clusters`` has the names of SkyPilot's clusters. A managed job's are the names of its tasks, with its number.
     """
 
-    def __init__(self, folder: Path, shared: Path) -> None:
+    def __init__(self, folder: Path, shared: Path, clusters: Sequence[str]) -> None:
         self._home = folder / "home"
         self._variables = make_home(self._home)
-        self._nodes_home = self._home / f".sky_clusters/{CLUSTER}-{_USER}"
-        self.workdir = self._nodes_home / "sky_workdir"
+        self._clusters = clusters
         self._shared = [path for path in (folder, ROOT, shared) if path.is_relative_to("/tmp")]
         super().__init__(folder, home=shared)
 
@@ -67,7 +69,8 @@ class SkyPilotOnSlurm(SlurmCluster):
         users = Path("/etc/passwd").read_text()
         assert ":/root:" in users
         _write(self.folder / "passwd", users.replace(":/root:", f":{self._home}:"))
-        self._install_runtime()
+        for cluster in self._clusters:
+            self.install_runtime(cluster)
         super().open()
         ssh = Ssh(self.folder)
         login = self.network.address(CONTROLLER)
@@ -99,12 +102,17 @@ class SkyPilotOnSlurm(SlurmCluster):
         shell.define(f"PATH={ENVIRONMENT}/bin:$PATH")
         return shell
 
-    def _install_runtime(self) -> None:
-        (self._nodes_home / ".local/bin").mkdir(parents=True)
-        (self._nodes_home / ".local/bin/uv").symlink_to(ENVIRONMENT / "bin/uv")
+    def home_of(self, cluster: str) -> Path:
+        """Return the home of a cluster's nodes."""
+        return self._home / f".sky_clusters/{cluster}-{_USER}"
+
+    def install_runtime(self, cluster: str) -> None:
+        """Put in place what SkyPilot would download for a cluster."""
+        (self.home_of(cluster) / ".local/bin").mkdir(parents=True)
+        (self.home_of(cluster) / ".local/bin/uv").symlink_to(ENVIRONMENT / "bin/uv")
         packages = next(ENVIRONMENT.glob("lib/*/site-packages"))
         for node in NODES:
-            runtime = self.folder / f"tmp-{node}/{CLUSTER}-{_USER}/skypilot-runtime"
+            runtime = self.folder / f"tmp-{node}/{cluster}-{_USER}/skypilot-runtime"
             command = [ENVIRONMENT / "bin/python", "-m", "venv", "--without-pip", runtime]
             subprocess.run(command, check=True, timeout=120)
             _write(runtime / packages.relative_to(ENVIRONMENT) / "dependencies.pth", f"{packages}\n")

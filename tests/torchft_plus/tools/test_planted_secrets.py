@@ -126,7 +126,9 @@ def test_the_values_for_helm_name_a_private_file(printed):
 
 def test_a_task_for_skypilot_takes_them_as_a_secret(printed):
     text = printed("skypilot")
-    assert MARK not in text and yaml.safe_load(text)["secrets"][VARIABLE] is None
+    _, *tasks = yaml.safe_load_all(text)
+    assert MARK not in text and tasks
+    assert all(task["secrets"] == {"TORCHFT_PLUS_TOKEN": None, VARIABLE: None} for task in tasks)
     step = text.splitlines()[1].removeprefix("#")
     variable = subprocess.check_output(
         ["bash", "-c", f'sky() {{ printenv "${{@: -1}}"; }}; {step}'], text=True

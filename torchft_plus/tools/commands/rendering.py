@@ -12,7 +12,9 @@ import secrets
 import shlex
 import shutil
 import sys
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +27,7 @@ from lighthouse.tools import Command
 from torchft_plus.core.communicators.backends import needs_gpu
 from torchft_plus.core.config import ConfigError, RunFile, read_document, secret_arguments, toml_file
 from torchft_plus.core.config.front_ends import TORCHTITAN
+from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.device.environment import torch_is_for_rocm
 from torchft_plus.core.launch.host.main import longest_shutdown_s
@@ -36,8 +39,8 @@ from torchft_plus.tools.render import LAUNCHER_PORT, kubernetes, secret_files, s
 from torchft_plus.tools.render.kubernetes_pods import DATA, host_pod
 from torchft_plus.tools.render.kubernetes_storage import lasting_mounts, storage_of
 from torchft_plus.tools.render.kubernetes_values import MAX_NAME_CHARS, Object, Values
-from torchft_plus.tools.render.outputs import UNFINISHED, output_folders
-from torchft_plus.tools.render.pod_patch import MAX_PATCH_BYTES, parse_patch
+from torchft_plus.tools.render.outputs import DUMP_FOLDER, UNFINISHED, output_folders
+from torchft_plus.tools.render.pod_patch import MAX_PATCH_BYTES, parse_patch, parse_sections
 from torchft_plus.tools.runs.check import check, check_for_elsewhere
 from torchft_plus.tools.runs.run import load_for_launch
 
@@ -183,11 +186,11 @@ def _store_secret_arguments(run: RunFile, directory: Path | None = None) -> Path
     return secret_files.store(secret_arguments.encoded(run.secret_arguments), ".json", directory)
 
 
-def _print_with_step(document: object, step: str) -> int:
+def _print_with_step(step: str, *documents: object) -> int:
     """Print YAML that the user must complete, and say how both there and on the terminal."""
     print(f"{PROGRAM}: {step}", file=sys.stderr)
     print(*(f"# {line}" for line in step.splitlines()), sep="\n")
-    return _print_yaml(document)
+    return _print_yaml(*documents)
 
 
 def _warn(message: str) -> None:
@@ -302,7 +305,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
         host_cpus=launch.ranks_per_host + sum(map(layout.slots, layout.beside_groups)),
         host_memory=f"{_host_memory_gib(run)}Gi",
         host_grace_seconds=math.ceil(longest_shutdown_s(run)),
-        pod_patches=[_read_patch(path) for path in options.pod_patch],
+        pod_patches=[_read_patch(path, "pod patch", parse_patch) for path in options.pod_patch],
         worker_pools=[
             {
                 "name": pool.name,
@@ -328,7 +331,7 @@ def _kubernetes(options: argparse.Namespace) -> int:
     private = {key: public[key] for key in ("runFile", "secretArguments")}
     file = secret_files.store(yaml.dump(private, Dumper=_Dumper), ".yaml")
     step = f"launch.env may hold secrets, so a private file has it. End helm's command with: -f {shlex.quote(str(file))}"
-    return _print_with_step(public | {"runFile": "", "secretArguments": []}, step)
+    return _print_with_step(step, public | {"runFile": "", "secretArguments": []})
 
 
 def _host_memory_gib(run: RunFile) -> int:
@@ -346,12 +349,12 @@ def _memory_gib(processes: int, gpus: int) -> int:
     return 8 * gpus or 2 * processes
 
 
-def _read_patch(path: Path) -> Object:
+def _read_patch(path: Path, kind: str, parse: Callable[[str, str], Object]) -> Object:
     try:
-        return parse_patch(decode(read_bounded(path, MAX_PATCH_BYTES)), f"the pod patch {path}")
+        return parse(decode(read_bounded(path, MAX_PATCH_BYTES)), f"the {kind} {path}")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
-            f"the pod patch {path} cannot be read: {getattr(error, 'strerror', error)}."
+            f"the {kind} {path} cannot be read: {getattr(error, 'strerror', error)}."
         ) from error
 
 
@@ -366,6 +369,7 @@ def _check_storage(run: RunFile, values: Values, thorough: bool) -> None:
     fix = f"pass --data-claim and put dump_folder under {DATA}, or mount a shared volume with --pod-patch"
     runs_titan = run.launch.front_end is TORCHTITAN
     folders = output_folders(run, variables | run.launch.env, thorough) if runs_titan else {}
+    folders.pop(DUMP_FOLDER, None)  # It is only the default parent of the others.
     for what, folder in folders.items():
         if folder is None:
             _warn(f"cannot tell here where {what} are written: make sure that it is a shared volume.")
@@ -437,7 +441,7 @@ def _check_for_kubernetes(run: RunFile, options: argparse.Namespace) -> None:
 
 def _skypilot_parser() -> Parser:
     parser = _parser(
-        "skypilot", "Print the SkyPilot task of a run, for sky launch or sky jobs launch in this directory."
+        "skypilot", "Print the SkyPilot job group of a run, for sky jobs launch in this directory."
     )
     parser.add_argument(
         "--accelerator", default="", help="the GPU type, such as H100; the count comes from the run file"
@@ -457,6 +461,19 @@ def _skypilot_parser() -> Parser:
         default=LAUNCHER_PORT,
         help="the port on which the launcher listens for agents (default: %(default)s)",
     )
+    parser.add_argument(
+        "--patch",
+        action="append",
+        default=[],
+        type=Path,
+        metavar="FILE",
+        help=f"YAML to merge into the tasks, under the keys {', '.join(skypilot.PATCH_SECTIONS)}; may be repeated",
+    )
+    parser.add_argument(
+        "--single-task",
+        action="store_true",
+        help="print one task for all nodes, for sky launch or where job groups are not available",
+    )
     return parser
 
 
@@ -475,24 +492,60 @@ def _skypilot(options: argparse.Namespace) -> int:
             f"--accelerator is {options.accelerator!r}: give only the type, such as H100, because the count comes"
             " from the run file."
         )
-    runs_titan = run.launch.front_end is TORCHTITAN
-    folders = output_folders(run, run.launch.env, not options.no_check) if runs_titan else {}
-    folder = folders.get("checkpoints") or folders.get(UNFINISHED)
-    if folder and "://" not in folder and not os.path.isabs(folder):
+    folder = _folder_on_skypilot(run, name, thorough=not options.no_check)
+    parse = partial(parse_sections, sections=skypilot.PATCH_SECTIONS)
+    chosen = skypilot.SkyPilotOptions(
+        name=name,
+        printed=secrets.token_hex(3),
+        setup=skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup,
+        accelerator=options.accelerator,
+        network_tier=options.network_tier,
+        port=options.port,
+        folder=folder,
+        is_folder_shared=folder.startswith(("/", "$")),
+        patches=[_read_patch(path, "patch", parse) for path in options.patch],
+    )
+    documents = (
+        [skypilot.single_task(run, chosen)] if options.single_task else skypilot.job_group(run, chosen)
+    )
+    if options.single_task:
         _warn(
-            f"checkpoints would be written to {folder} in the working directory, which SkyPilot deletes with the"
-            " cluster: put dump_folder on a bucket or a file system that all nodes mount."
+            "in a single task, one lost node ends all groups without a save. sky jobs launch then resumes from the last"
+            " checkpoint, and sky launch fails."
         )
-    setup = skypilot.default_setup(run, options.accelerator) if options.setup is None else options.setup
-    task = skypilot.task(run, name, setup, options.accelerator, options.port, options.network_tier)
+    if not chosen.is_folder_shared:
+        of_group = " The job group then needs Kubernetes, and restarts all groups if it loses the launcher."
+        _warn(
+            f"the logs and the verdict are written to {folder}, which goes with its node."
+            f"{'' if options.single_task else of_group} Set launch.folder to an absolute path on a bucket or a file"
+            " system that all nodes mount."
+        )
     if (file := _store_secret_arguments(run)) is None:
-        return _print_yaml(task)
+        return _print_yaml(*documents)
     variable = secret_arguments.VARIABLE
     step = (
-        "launch.env may hold secrets, so a private file has its overrides. Launch the task like this:\n"
-        f'  {variable}="$(cat {shlex.quote(str(file))})" sky launch ... --secret {variable}'
+        "launch.env may hold secrets, so a private file has its overrides. Launch the job like this:\n"
+        f'  {variable}="$(cat {shlex.quote(str(file))})" sky jobs launch ... --secret {variable}'
     )
-    return _print_with_step(task, step)
+    return _print_with_step(step, *documents)
+
+
+def _folder_on_skypilot(run: RunFile, name: str, thorough: bool) -> str:
+    """Return the parent of the run folders, by default beside checkpoints that last. Warn of checkpoints that do not."""
+    runs_titan = run.launch.front_end is TORCHTITAN
+    folders = output_folders(run, run.launch.env, thorough) if runs_titan else {}
+    saves = folders.get("checkpoints") or folders.get(UNFINISHED) or ""
+    if saves and "://" not in saves and not os.path.isabs(saves):
+        _warn(
+            f"checkpoints would be written to {saves} in the working directory, which SkyPilot deletes with the"
+            " cluster: put dump_folder on a bucket or a file system that all nodes mount."
+        )
+    # A dump_folder that does not hold the checkpoints may be on each node's own disk.
+    dump_folder = folders.get(DUMP_FOLDER) or ""
+    is_shared = os.path.isabs(dump_folder) and Path(saves or dump_folder).is_relative_to(dump_folder)
+    return run.launch.folder or (
+        escape(os.path.join(dump_folder, "runs")) if is_shared else f"outputs/{name}"
+    )
 
 
 def _examples_parser() -> Parser:
@@ -534,6 +587,6 @@ COMMANDS = {
     "kubernetes": Command(
         "print the Kubernetes manifests or Helm values of a run", _kubernetes_parser, _kubernetes
     ),
-    "skypilot": Command("print the SkyPilot task of a run", _skypilot_parser, _skypilot),
+    "skypilot": Command("print the SkyPilot job group of a run", _skypilot_parser, _skypilot),
     "examples": Command("copy the example run files and scripts", _examples_parser, _examples),
 }

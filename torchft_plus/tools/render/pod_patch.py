@@ -1,6 +1,6 @@
 """Pod patches, which fit the pods of a run to a cluster (docs/clusters/kubernetes.md).
 
-The template "merge" in ``configs/helm/templates/_pods.tpl`` implements the same rules.
+The template "merge" in ``configs/helm/templates/_pods.tpl`` implements the same rules. SkyPilot's tasks are merged by them too.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ MAX_PATCH_BYTES = 128 << 10
 _LIMITS = Limits(values=5_000, characters=MAX_PATCH_BYTES)
 
 
-def parse_patch(text: str, source: str) -> Object:
-    """Parse the YAML of a patch. ``source`` names it in errors. Raises ConfigError."""
+def parse_sections(text: str, source: str, sections: Sequence[str]) -> Object:
+    """Parse the YAML of a patch with a mapping for some of ``sections``. ``source`` names it in errors. Raises ConfigError."""
     try:
         patch = json.loads(json.dumps(parse_yaml(text, _LIMITS), allow_nan=False))
     except OverLimit as error:
@@ -32,7 +32,16 @@ def parse_patch(text: str, source: str) -> Object:
         raise ConfigError(
             f"{source} is not one YAML document of strings, numbers and booleans: {problem}."
         ) from error
-    for section, parts in _mapping(patch, source, _SECTIONS).items():
+    for section, parts in _mapping(patch, source, sections).items():
+        if not isinstance(parts, dict):
+            raise ConfigError(f"{section} in {source} must be a mapping.")
+    return cast("Object", patch)
+
+
+def parse_patch(text: str, source: str) -> Object:
+    """Parse a pod patch. ``source`` names it in errors. Raises ConfigError."""
+    patch = parse_sections(text, source, _SECTIONS)
+    for section, parts in patch.items():
         for part, value in _mapping(parts, f"{section} in {source}", _PARTS).items():
             if not isinstance(value, dict):
                 raise ConfigError(f"{section}.{part} in {source} is {value!r}, expected a mapping.")
@@ -51,7 +60,7 @@ def parse_patch(text: str, source: str) -> Object:
                 f"{section}.metadata.labels in {source} deletes the labels by which the run finds its pods: set only"
                 " single labels to null."
             )
-    return cast("Object", patch)
+    return patch
 
 
 def apply_patches(pod: Object, patches: Sequence[Object], component: str) -> Object:
@@ -78,9 +87,7 @@ def _merge(base: Object, patch: Object, path: str) -> Object:
         if value is None:
             merged.pop(key, None)
         elif isinstance(old, dict | list) and not isinstance(value, kind := type(cast(object, old))):
-            raise ConfigError(
-                f"{path}.{key} in a pod patch must be a {'list' if kind is list else 'mapping'}."
-            )
+            raise ConfigError(f"{path}.{key} in a patch must be a {'list' if kind is list else 'mapping'}.")
         elif isinstance(value, dict):
             merged[key] = _merge(
                 cast(Object, old) if isinstance(old, dict) else {}, cast(Object, value), f"{path}.{key}"

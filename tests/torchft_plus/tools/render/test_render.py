@@ -139,6 +139,14 @@ def test_the_same_commands_pass_without_the_wrong_value(call: Call, line: str) -
     assert "run.toml" in call(line)
 
 
+def asked_of_skypilot(text: str) -> list[tuple[int, dict]]:
+    """Return the nodes and the resources of each task but the launcher's."""
+    tasks = [task for task in yaml.safe_load_all(text) if "run" in task and task["name"] != "launcher"]
+    for task in tasks:
+        del task["resources"]["job_recovery"]
+    return [(task["num_nodes"], task["resources"]) for task in tasks]
+
+
 def test_skypilot_refuses_a_run_file_that_would_not_be_copied(call: Call, tmp_path: Path) -> None:
     for path in (str(tmp_path / "run.toml"), f"../{tmp_path.name}/run.toml"):
         assert "only this directory is copied" in call("skypilot", status=2, path=path)
@@ -157,8 +165,10 @@ def test_all_three_ask_for_the_gpus_of_a_host(call: Call, words: str, gpus: int)
     asked = [word for word in call(f"slurm {words}").split() if word.startswith("--gpus")]
     assert asked == [f"--gpus-per-node={gpus}"] * bool(gpus)
     assert yaml.safe_load(call(f"{KUBERNETES} --values {words}"))["gpusPerHost"] == gpus
-    task = yaml.safe_load(call(f"skypilot {words} {'--accelerator H100' * bool(gpus)}"))
-    assert task["resources"] == ({"accelerators": f"H100:{gpus}"} if gpus else {"cpus": "8+"})
+    line = f"skypilot {words} {'--accelerator H100' * bool(gpus)}"
+    wanted = {"accelerators": f"H100:{gpus}"} if gpus else {"cpus": "8+"}
+    assert asked_of_skypilot(call(line)) == [(2, wanted)] * 2
+    assert asked_of_skypilot(call(f"{line} --single-task")) == [(4, wanted)]
 
 
 @pytest.mark.parametrize(("folder", "warns"), [("outputs/run", True), ("/bucket/run", False)])
@@ -172,20 +182,66 @@ def test_skypilot_warns_about_checkpoints_that_go_with_the_cluster(
     monkeypatch.chdir(tmp_path)
     Path("run.toml").write_text(f'{TITAN}[checkpoint]\nenable = true\n[job]\ndump_folder = "{folder}"')
     assert main(["skypilot", "run.toml", "--no-check"]) == 0
-    assert ("SkyPilot deletes with the cluster" in capsys.readouterr().err) == warns
+    output = capsys.readouterr()
+    assert (
+        ("SkyPilot deletes with the cluster" in output.err) == ("goes with its node" in output.err) == warns
+    )
+    header, *tasks = yaml.safe_load_all(output.out)
+    assert header["inter_connection"] == warns
+    assert all(("--folder=/bucket/run/runs " in task["run"]) != warns for task in tasks)
+
+
+@pytest.mark.parametrize(
+    ("keys", "words", "folder"),
+    [
+        ('dump_folder = "/bucket"', "", "/bucket/runs"),
+        ('dump_folder = "/bucket"', "--launch.folder /other", "/other"),
+        ('dump_folder = "/bucket"', "--dump_folder here", "outputs/run"),
+        ('dump_folder = "/scratch"\ncheckpointer.folder = "s3://bucket"', "", "outputs/run"),
+    ],
+)
+def test_skypilot_keeps_the_run_folder_only_beside_checkpoints_that_last(
+    call: Call, keys: str, words: str, folder: str
+) -> None:
+    assert f"--folder={folder} " in call(f"skypilot --no-check {words}", f"{RECIPE}{keys}\n{TITAN}")
+
+
+def test_skypilot_says_what_a_lost_node_costs_a_single_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(PLAIN)
+    assert main(["skypilot", "run.toml", "--single-task"]) == 0
+    output = capsys.readouterr()
+    assert "one lost node ends all groups without a save" in output.err
+    task = yaml.safe_load(output.out)
+    assert task["resources"]["job_recovery"] == {"recover_on_exit_codes": [75]}
+    subprocess.run(["bash", "-n"], input=task["run"], text=True, check=True, timeout=60)
+
+
+def test_skypilot_merges_each_section_of_a_patch_into_its_tasks(call: Call) -> None:
+    Path("patch.yaml").write_text("all: {resources: {infra: aws}}\nhost: {resources: {use_spot: true}}")
+    _, launcher, *groups = yaml.safe_load_all(call("skypilot --patch patch.yaml"))
+    places = [(task["resources"]["infra"], "use_spot" in task["resources"]) for task in (launcher, *groups)]
+    assert places == [("aws", False), ("aws", True), ("aws", True)]
+    for text, message in (("resources: {}", "unknown key 'resources'"), ("all: 1", "must be a mapping")):
+        Path("patch.yaml").write_text(text)
+        assert message in call("skypilot --patch patch.yaml", status=2)
 
 
 def test_skypilot_asks_for_the_fast_network_on_request(call: Call) -> None:
-    task = yaml.safe_load(call("skypilot --accelerator H100 --launch.gpus_per_rank 1 --network-tier best"))
-    assert task["resources"] == {"accelerators": "H100:1", "network_tier": "best"}
+    text = call("skypilot --accelerator H100 --launch.gpus_per_rank 1 --network-tier best")
+    assert asked_of_skypilot(text) == [(1, {"accelerators": "H100:1", "network_tier": "best"})] * 2
 
 
 def test_slurm_and_skypilot_ask_for_the_hosts_and_gpus_of_workers(call: Call) -> None:
     text = f'{PLAIN}[[launch.workers]]\nname = "a"\ncommand = ["true"]\ncount = 5\nhosts = 2\ngpus = 1'
     assert {"--nodes=4", "--gpus-per-node=3"} <= set(call("slurm", text).split())
     assert "--accelerator" in call("skypilot", text, status=2)
-    task = yaml.safe_load(call("skypilot --accelerator H100", text))
-    assert (task["num_nodes"], task["resources"]) == (4, {"accelerators": "H100:3"})
+    asked = asked_of_skypilot(call("skypilot --accelerator H100", text))
+    assert asked == [(1, {"cpus": "2+"})] * 2 + [(1, {"accelerators": "H100:3"})] * 2
+    asked = asked_of_skypilot(call("skypilot --accelerator H100 --single-task", text))
+    assert asked == [(4, {"accelerators": "H100:3"})]
 
 
 @pytest.mark.parametrize(
@@ -269,7 +325,7 @@ def test_paths_are_left_for_the_cluster_to_expand(call: Call, line: str) -> None
         ("host: {nodeSelector: {}}", "unknown key 'nodeSelector'"),
         ("host: {spec: null}", "host.spec in"),
         ("host: {metadata: {labels: {day: 2026-01-01}}}", "is not one YAML document"),
-        ("host: {container: {env: {A: b}}}", "host.container.env in a pod patch must be a list"),
+        ("host: {container: {env: {A: b}}}", "host.container.env in a patch must be a list"),
         ("all: {spec: {containers: [{name: agent}]}}", "use all.container"),
         (
             "all: {spec: {initContainers: {name: a}}}",
@@ -384,9 +440,10 @@ def test_pods_request_the_gpus_of_the_backend_the_image_or_torch(
     [("H100", False), ("A10G", False), ("MI300X", True), ("X --fault_tolerance.process_group rccl", True)],
 )
 def test_skypilot_installs_a_torch_for_the_accelerator(call: Call, words: str, is_amd: bool) -> None:
-    setup = yaml.safe_load(call(f"skypilot --accelerator {words}"))["setup"]
+    setup = yaml.safe_load(call(f"skypilot --single-task --accelerator {words}"))["setup"]
     assert ("/whl/rocm" in setup) == ("torch.version.hip" in setup) == is_amd
-    assert yaml.safe_load(call(f"skypilot --accelerator {words} --setup ''"))["setup"] == ""
+    _, *tasks = yaml.safe_load_all(call(f"skypilot --accelerator {words} --setup ''"))
+    assert [task["setup"] for task in tasks] == [""] * 3
 
 
 @pytest.mark.variants(ci=1)

@@ -23,7 +23,13 @@ from torchft_plus.core.launch.cluster.agent_server import AgentServer, Stream
 from torchft_plus.core.launch.cluster.fleet import Arrival, Runs, Updates
 from torchft_plus.core.launch.events.event_follower import EventFollower
 from torchft_plus.core.launch.host import run_settings
-from torchft_plus.core.launch.host.main import BEING_DELETED, OTHER_RUN_FILE, REPLACED, REPORT_EVERY_S
+from torchft_plus.core.launch.host.main import (
+    BEING_DELETED,
+    OTHER_LAUNCH,
+    OTHER_RUN_FILE,
+    REPLACED,
+    REPORT_EVERY_S,
+)
 from torchft_plus.core.launch.host.ports import PortPicker
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus, Protection
 from torchft_plus.core.process import succession
@@ -351,8 +357,8 @@ class RemoteFleet:
             del self._host_of[stream]
             agent.stream = None
             return
-        if self._has_come_too_late(agent, report):
-            stream.send(pb.HostOrder(leave=BEING_DELETED))
+        if reason := self._reason_to_turn_away(agent, report):
+            stream.send(pb.HostOrder(leave=reason))
             stream.end()
             del self._host_of[stream]
             agent.stream = None
@@ -373,10 +379,15 @@ class RemoteFleet:
             self._state.lines_taken = agent.receipt.lines
             stream.send(pb.HostOrder(state=self._state))
 
-    def _has_come_too_late(self, agent: _Agent, report: pb.HostReport) -> bool:
-        """Return whether a new agent's instance is already being ended. Only its first full report shows if it has ranks."""
-        is_new_and_idle = report.all_incarnations and not (agent.has_arrived or report.incarnations)
-        return is_new_and_idle and agent.instance is not None and self._backend.is_ending(agent.instance)
+    def _reason_to_turn_away(self, agent: _Agent, report: pb.HostReport) -> str:
+        """Return why a new agent cannot join now, or an empty string. Only its first full report shows if it has ranks."""
+        if agent.has_arrived or not report.all_incarnations:
+            return ""
+        if not report.incarnations and agent.instance is not None and self._backend.is_ending(agent.instance):
+            return BEING_DELETED
+        # This launcher would kill ranks that it does not know, although they may hold the newest state.
+        has_ranks = any(not state.gone for state in report.incarnations)
+        return OTHER_LAUNCH if has_ranks and not self._adopts else ""
 
     def _greet(self, stream: Stream, hello: pb.HostHello, now_s: float) -> None:
         if self._run_file and hello.run_file not in ("", self._run_file):
@@ -446,7 +457,7 @@ class RemoteFleet:
                 self._follower.write(line.log, line_of(event))
         agent.lines_taken = max(agent.lines_taken, report.first_line + len(report.lines))
         if agent.receipt.lines < agent.lines_taken:
-            self._follower.after_writes(partial(agent.receipt.advance, agent.lines_taken))
+            self._follower.after_uploads(partial(agent.receipt.advance, agent.lines_taken))
         return events
 
 

@@ -64,6 +64,8 @@ REPLACED = "another agent has replaced it"
 """The launcher's reason for dismissing an agent whose host has a newer one."""
 BEING_DELETED = "its pod is being deleted"
 """The launcher's reason for dismissing an agent that has missed its SIGTERM, as PID 1 does before it has a handler."""
+OTHER_LAUNCH = "the launcher cannot adopt them"
+"""The launcher's reason for turning away an agent with the ranks of an earlier launch. The agent returns when they have saved."""
 OTHER_RUN_FILE = "its run file differs from the launch's: start it with the file as it was at the launch"
 _STATUS_FOR = {REPLACED: DUPLICATE, BEING_DELETED: SIGNALLED, OTHER_RUN_FILE: REFUSED}
 """With ``LEFT``, a Job would count these hosts as done, and never start them again."""
@@ -318,6 +320,9 @@ class _Service:
             self._silence_s = SILENCE_S
             if order.HasField("state"):
                 self._take_state(order.state)
+            elif order.leave == OTHER_LAUNCH:
+                self._departure.on_outage(OTHER_LAUNCH, now_s)
+                self._hang_up()
             elif order.HasField("leave"):
                 self._departure.on_dismissal(_STATUS_FOR.get(order.leave, LEFT), order.leave, now_s)
             elif order.inject.action == "kill_host":
