@@ -21,13 +21,14 @@ from typing import Any
 import yaml
 
 from lighthouse.common import strict_paths
+from lighthouse.common.buckets import is_on_bucket
 from lighthouse.common.command_line import GOOD, PROGRAM, Parser, whole
 from lighthouse.common.text_files import decode, read_bounded
 from lighthouse.tools import Command
 from torchft_plus.core.communicators.backends import needs_gpu
 from torchft_plus.core.config import ConfigError, RunFile, read_document, secret_arguments, toml_file
 from torchft_plus.core.config.front_ends import TORCHTITAN
-from torchft_plus.core.config.paths import escape
+from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.device.environment import torch_is_for_rocm
 from torchft_plus.core.launch.host.main import longest_shutdown_s
@@ -168,6 +169,7 @@ def _slurm(options: argparse.Namespace) -> int:
         options.for_launcher,
         not options.no_check,
         options.two_jobs,
+        _has_bucket(run),
     )
     if chosen.check:
         _warn_about_files(options)
@@ -178,6 +180,13 @@ def _slurm(options: argparse.Namespace) -> int:
     secret_file = _store_secret_arguments(run, Path.cwd())
     print(slurm.batch_script(run, name, sys.executable, Path.cwd(), chosen, secret_file), end="")
     return GOOD
+
+
+def _has_bucket(run: RunFile) -> bool:
+    with contextlib.suppress(ConfigError):  # A variable may be set only in the job.
+        folder = Expander(os.environ).path(run.launch.folder, "launch.folder")
+        return bool(folder) and is_on_bucket(Path(folder))
+    return False
 
 
 def _store_secret_arguments(run: RunFile, directory: Path | None = None) -> Path | None:

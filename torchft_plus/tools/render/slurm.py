@@ -47,6 +47,8 @@ class SlurmOptions:
     for_launcher: Sequence[str]
     check: bool = True
     two_jobs: bool = False
+    has_bucket: bool = False
+    """Whether ``launch.folder`` is on a bucket, which cannot hold the files that the script of one job appends to."""
 
 
 def saves(run: RunFile) -> bool:
@@ -182,7 +184,7 @@ def batch_script(
         if launch.cluster.host_python:
             variables["python"] = for_shell(launch.cluster.host_python)
         variables["srun"] = f"({' '.join(map(if_path_for_shell, launch.cluster.srun_options))})"
-        variables["folder"] = for_shell(folder)
+        variables["folder"] = for_shell(f"outputs/{name}" if options.has_bucket else folder)
         variables["site_variables"] = shlex.quote(SITE_VARIABLES)
     variables["options"] = _array(own)
     variables["identity"] = _identity(run, directory)

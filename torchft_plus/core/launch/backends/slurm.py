@@ -16,6 +16,7 @@ from pathlib import Path
 
 from lighthouse.common import strict_paths
 from lighthouse.common.addresses import route_to
+from lighthouse.common.buckets import is_on_bucket
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch import deadlines
 from torchft_plus.core.launch.backends.base import (
@@ -121,9 +122,11 @@ class SlurmBackend(CommandBackend):
     def command(self, host: str, agent: AgentCommand) -> tuple[list[str], Mapping[str, str], bytes]:
         status = self._started_on[host]
         job = status.instance.partition(".")[0]
+        log = agent.log_of(host)
+        mode = "truncate" if is_on_bucket(log) else "append"
         words = [
             *("srun", f"--jobid={job}", f"--nodelist={status.node}", *STEP_OPTIONS),
-            *(f"--job-name=agent-{host}", "--open-mode=append", _output_option(agent.log_of(host))),
+            *(f"--job-name=agent-{host}", f"--open-mode={mode}", _output_option(log)),
             *self._options,
         ]
         return [*words, *agent.words(host, shared_folder=True)], without_job(agent.host_environment()), b""

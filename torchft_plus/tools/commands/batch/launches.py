@@ -44,6 +44,12 @@ def announce_step() -> None:
         os.write(1, f"{STARTED}\n".encode())
 
 
+def _add_line(path: Path, line: str) -> None:
+    """Rewrite the file, because a bucket's mount refuses appends. Raises OSError."""
+    earlier = path.read_text() if strict_paths.exists(path) else ""
+    ownership.write_own(path, f"{earlier}{line}\n")
+
+
 def claim_step(lock: socket.socket, folder: Path, name: str) -> bool:
     """Return whether this process is the only step ``name`` of the job on this node. That lasts until ``lock`` closes."""
     digest = hashlib.sha256(os.fsencode(folder.absolute() / name)).hexdigest()
@@ -156,8 +162,7 @@ class Launches:
         self._used.append(folder)
         with contextlib.suppress(OSError):  # A full disk must not end the job.
             self.folder.mkdir(mode=0o750, parents=True, exist_ok=True)
-            with self._list.open("a") as file:
-                file.write(f"{name}\n")
+            _add_line(self._list, name)
         own = [*overrides, "--launch.adopt=true", f"--launch.folder={escape(str(folder))}"]
         if autosave := self._autosave(name):
             own.append(f"--fault_tolerance.autosave={escape(str(autosave))}")
@@ -198,8 +203,7 @@ class Launches:
         """Count a launch that found no usable quorum, and return whether the job is to be requeued."""
         record = self.folder / f"retries-{self._chain}"
         try:
-            with record.open("a") as file:
-                file.write(f"{self._used[-1].name}\n")
+            _add_line(record, self._used[-1].name)
             count = len(record.read_text().split())
         except OSError as error:
             say(f"the job is not requeued, because its retries cannot be counted: {error}.")
