@@ -12,8 +12,8 @@ FROM ${BASE}
 ARG TORCH=torch==2.16.0
 # "rocm" or "cuda" fails the build if torch is not built for it.
 ARG GPU=
-# torch.compile needs a compiler, and RDMA needs libibverbs.
-RUN apt-get update && apt-get install -y --no-install-recommends g++ libibverbs1 ibverbs-providers \
+# torch.compile needs a compiler, RDMA needs libibverbs, and monarch_kubernetes.yaml needs procps.
+RUN apt-get update && apt-get install -y --no-install-recommends g++ libibverbs1 ibverbs-providers procps \
     && rm -rf /var/lib/apt/lists/*
 RUN python -m pip show --quiet torch || python -m pip install --no-cache-dir ${TORCH}
 RUN case "${GPU}" in rocm) field=hip;; cuda) field=cuda;; "") exit 0;; *) echo "GPU must be rocm or cuda"; exit 1;; esac \

@@ -96,18 +96,12 @@ def test_ci_selects_every_run_of_the_mission():
         "kubernetes",
         "monarch",
     }
+    assert unselected(mission, "not long") == {}
+    assert unselected(budget.read_mission(is_long=True), "long") == {}
+
+
+def unselected(mission, marks):
     files = {test.partition("::")[0] for test in mission.values()}
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "--collect-only",
-        "-o",
-        "addopts=",
-        "-q",
-        "-m",
-        "not long",
-        *files,
-    ]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-o", "addopts=", "-q", "-m", marks, *files]
     listed = subprocess.check_output(command, cwd=forks.ROOT, text=True, timeout=110).splitlines()
-    assert {name: test for name, test in mission.items() if test not in listed} == {}
+    return {name: test for name, test in mission.items() if test not in listed}

@@ -39,9 +39,11 @@ def read_table():
     return {row["test"]: {name: float(row.get(name, 0)) for name in (*TIMES, *KINDS)} for row in rows}
 
 
-def read_mission():
-    """Return the test for each thing that every CI run must take TorchTitan through."""
-    return tomllib.loads((HERE / "mission.toml").read_text())
+def read_mission(is_long=False):
+    """Return the test for each thing that every CI run must take TorchTitan through, or else only a run with --long."""
+    mission = tomllib.loads((HERE / "mission.toml").read_text())
+    long = mission.pop("long")
+    return long if is_long else mission
 
 
 def _exists(function):

@@ -88,7 +88,10 @@ class Cluster:
 
     def pods(self, part: str = "") -> list[Pod]:
         """Return the pods so far of a part of the run, such as "launcher" or "g0", oldest first."""
-        return [pod for pod in self._pods.all() if pod.name.startswith(f"demo-{part}")]
+        return self.pods_named(f"demo-{part}")
+
+    def pods_named(self, start: str) -> list[Pod]:
+        return [pod for pod in self._pods.all() if pod.name.startswith(start)]
 
     def running(self, part: str = "") -> list[Pod]:
         return [pod for pod in self.pods(part) if pod.is_running and self.nodes.has_power(pod.node)]
@@ -153,7 +156,7 @@ class Cluster:
         return launcher.exit_status
 
     def print_state(self) -> None:
-        for pod in self.pods():
+        for pod in self._pods.all():
             print(f"== {pod}\n{pod.log[-5000:]}")
         with contextlib.suppress(subprocess.SubprocessError):
             print(self.kubectl("get", "nodes,jobsets,jobs,pods,pdb", "-o", "wide"))

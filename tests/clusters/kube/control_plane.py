@@ -26,8 +26,8 @@ JOBS = "/apis/batch/v1/namespaces/default/jobs"
 _PORT = 6443
 _ADMINISTRATOR = {"Authorization": "Bearer admin-token"}
 _CONTROLLERS = (
-    "job,deployment,replicaset,disruption,endpointslice,nodelifecycle,taint-eviction-controller,garbagecollector,podgc,"
-    "root-ca-cert-publisher,persistentvolume-binder,pvc-protection"
+    "job,deployment,replicaset,statefulset,disruption,endpointslice,nodelifecycle,taint-eviction-controller,"
+    "garbagecollector,podgc,root-ca-cert-publisher,persistentvolume-binder,pvc-protection"
 )
 _WITHOUT_NAMESPACE = (
     *("customresourcedefinition", "mutatingwebhookconfiguration", "validatingwebhookconfiguration"),
@@ -40,6 +40,23 @@ _AUDIT_POLICY = {
     "rules": [{"level": "Metadata", "userGroups": ["system:serviceaccounts"]}],
 }
 """Only a run's pods use service accounts. The cluster's own programs act as the administrator."""
+
+
+def schemaless(group: str, version: str, kind: str, plural: str) -> dict[str, Any]:
+    """Return a CustomResourceDefinition that accepts any fields."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    served = {"name": version, "served": True, "storage": True, "subresources": {"status": {}}}
+    return {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}"},
+        "spec": {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"plural": plural, "kind": kind},
+            "versions": [served | {"schema": schema}],
+        },
+    }
 
 
 class ControlPlane:

@@ -20,6 +20,7 @@ from typing import Any
 
 import network_guard
 from cluster_run import ROOT
+from monarch_cluster import PYTHON as MONARCHS_PYTHON
 from support import offline
 
 from kube.programs import PATH
@@ -103,6 +104,8 @@ def _runtime_spec() -> dict[str, Any]:
     packages = [path for path in sys.path if path.endswith("-packages")]
     guard_log = os.environ[network_guard.LOG_VARIABLE]
     paths = {Path(path) for path in (*system, ROOT, sys.prefix, sys.base_prefix, *packages, guard_log)}
+    if os.path.exists(MONARCHS_PYTHON):
+        paths.add(Path(MONARCHS_PYTHON).resolve().parents[1])
     for path in sorted(paths):
         is_outermost = paths.isdisjoint(path.parents)
         if path.exists() and is_outermost:

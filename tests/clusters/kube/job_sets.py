@@ -13,33 +13,12 @@ from datetime import datetime
 from typing import Any
 
 from kube.add_ons import JOB_SET
-from kube.control_plane import CORE, JOBS, ControlPlane
+from kube.control_plane import CORE, JOBS, ControlPlane, schemaless
 
 JOB_SETS = "/apis/jobset.x-k8s.io/v1alpha2/namespaces/default/jobsets"
 _PREFIX = "jobset.sigs.k8s.io"
 _OUTDATED = (404, 409)
 """The replies to a request that rests on an old view. The next turn has a newer one."""
-_DEFINITION = {
-    "apiVersion": "apiextensions.k8s.io/v1",
-    "kind": "CustomResourceDefinition",
-    "metadata": {"name": "jobsets.jobset.x-k8s.io"},
-    "spec": {
-        "group": "jobset.x-k8s.io",
-        "scope": "Namespaced",
-        "names": {"plural": "jobsets", "kind": "JobSet"},
-        "versions": [
-            {
-                "name": "v1alpha2",
-                "served": True,
-                "storage": True,
-                "subresources": {"status": {}},
-                "schema": {
-                    "openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
-                },
-            }
-        ],
-    },
-}
 
 
 def define(server: ControlPlane) -> None:
@@ -47,7 +26,7 @@ def define(server: ControlPlane) -> None:
     if JOB_SET.is_present:
         JOB_SET.define(server)
     else:
-        server.define(_DEFINITION)
+        server.define(schemaless("jobset.x-k8s.io", "v1alpha2", "JobSet", "jobsets"))
 
 
 def start_controller(server: ControlPlane) -> None:
@@ -102,13 +81,13 @@ def reconcile(server: ControlPlane, job_set: Any, all_jobs: Iterable[Any] = ()) 
         _show_suspension(server, job_set)
 
 
-def _owner(job_set: Any) -> dict[str, Any]:
-    owner = {key: (job_set | job_set["metadata"])[key] for key in ("apiVersion", "kind", "name", "uid")}
+def owner_reference(made: Any) -> dict[str, Any]:
+    owner = {key: (made | made["metadata"])[key] for key in ("apiVersion", "kind", "name", "uid")}
     return owner | {"controller": True, "blockOwnerDeletion": True}
 
 
 def _wanted_jobs(job_set: Any) -> list[Any]:
-    owner = _owner(job_set)
+    owner = owner_reference(job_set)
     jobs = []
     for replicated in job_set["spec"]["replicatedJobs"]:
         for index in range(replicated["replicas"]):
@@ -139,7 +118,7 @@ def _service(job_set: Any) -> dict[str, Any]:
         "selector": {f"{_PREFIX}/jobset-name": name},
         "publishNotReadyAddresses": True,
     }
-    return {"metadata": {"name": name, "ownerReferences": [_owner(job_set)]}, "spec": spec}
+    return {"metadata": {"name": name, "ownerReferences": [owner_reference(job_set)]}, "spec": spec}
 
 
 def _keep_job(server: ControlPlane, wanted: Any, found: Any) -> None:
