@@ -117,6 +117,9 @@ def test_a_worker_gets_its_arguments_as_written_and_no_access_to_the_runs_token(
         (f'{POOL}env = {{ NCCL_SOCKET_IFNAME = "ib0" }}', {}, ["lo", "ib0"]),
         (f'{POOL}env = {{ TORCHFT_PLUS_BIND = "eth0" }}', {}, [None, None]),
         (f'backend = "agents"\n{POOL}', {}, [None, None]),
+        (f'{POOL}[lighthouse]\nbind = "http://127.0.0.1:1"', {}, ["lo", "lo"]),
+        (f'{POOL}[lighthouse]\nbind = "[::1]:0"', {}, ["lo", "lo"]),
+        (f'{POOL}[lighthouse]\nbind = "0.0.0.0:0"', {}, [None, None]),
     ],
 )
 def test_a_worker_of_a_local_run_stays_on_loopback(

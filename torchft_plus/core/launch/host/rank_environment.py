@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lighthouse.common.addresses import BIND_VARIABLE
+from lighthouse.common.addresses import BIND_VARIABLE, is_address, parse_address
+from lighthouse.rpc import is_loopback
 from torchft_plus.core.communicators import backends
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.chaos import SIGNALS
@@ -151,7 +152,8 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
 def loopback_defaults(run: RunFile, environment: Mapping[str, str]) -> dict[str, str]:
     """Return what keeps gloo and NCCL on loopback, unless groups of other machines can reach the Lighthouse and join."""
     lighthouse = run.fault_tolerance.lighthouse or run.lighthouse.bind
-    is_private = not lighthouse or lighthouse.startswith(("127.", "localhost:"))
+    places = lighthouse.split(",") if lighthouse else []
+    is_private = all(is_address(place, 0) and is_loopback(parse_address(place)[0]) for place in places)
     if not (run.launch.is_local and is_private) or environment.get(BIND_VARIABLE):
         return {}
     # These libraries would listen at the address of the host's name, or on its first network.
