@@ -23,6 +23,7 @@ from torchft_plus import GracefulExit, Manager, SettingsError, StateError
 from torchft_plus.core.manager.job.folders.staging import Staging
 from torchft_plus.core.manager.job.resuming import loading
 from torchft_plus.core.manager.job.saves import backlog
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.process import deadlines
 from torchft_plus.integrations.accelerate import Accelerator
 from torchft_plus.integrations.common.storage import Storage
@@ -337,6 +338,13 @@ def fit_in(root, strategy, steps=6, ckpt_path=None, version=None, callbacks=(), 
     )
     trainer.fit(model := Model(), DataLoader(DATA, 8), ckpt_path=ckpt_path)
     return model._forwards
+
+
+@pytest.mark.parametrize("dirpath", [None, "out"])
+def test_only_a_dirpath_that_the_script_names_identifies_its_run(fit, new_manager, tmp_path, dirpath):
+    manager = new_manager()
+    fit_in(tmp_path, FaultTolerantStrategy(manager), 2, dirpath=dirpath and tmp_path / dirpath)
+    assert job_of(manager).peers.checkpoint_folders == ([str(tmp_path / dirpath)] if dirpath else [])
 
 
 @pytest.mark.parametrize("saving", [None, {}, {"filename": "model", "save_top_k": -1}])

@@ -226,6 +226,10 @@ class FaultTolerant(Checkpointing):
         if self._job is None:
             hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions, self._undo_step)
             self._job = Job(self._given_manager, hooks)
+            # Later, Lightning fills in the dirpaths that the script has left out, with names that differ between groups.
+            self._job.services.peers.checkpoint_folders = [
+                str(one.dirpath) for one in self._savers if one.dirpath
+            ]
             self._on_sigterm = signal.getsignal(signal.SIGTERM)
             share_versions(self._loggers("CSVLogger", "TensorBoardLogger"), self._job, self._continues)
             leave_names_to_strategy(self._package.pytorch("callbacks.ModelCheckpoint"))

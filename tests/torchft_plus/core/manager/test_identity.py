@@ -18,7 +18,7 @@ def identity(monkeypatch, tmp_path):
     """Describes a new process with this command, which may begin with variables."""
     monkeypatch.chdir(tmp_path)
 
-    def of(line, output_folder="", accepted=()):
+    def of(line, output_folder="", accepted=(), checkpoint_folders=()):
         words = line.split()
         with monkeypatch.context() as patch:
             while "=" in words[0]:
@@ -29,7 +29,7 @@ def identity(monkeypatch, tmp_path):
             patch.setattr(loaded_program, "_is_newer_than_process", lambda file: file.name == "written.yaml")
             patch.setattr(loaded_program, "note_modules", note_recipe)
             settings = Settings.resolve(min_replica_size=1, lighthouse_address="127.0.0.1:1")
-            return describe(settings, output_folder, accepted)
+            return describe(settings, output_folder, checkpoint_folders, accepted)
 
     def note_recipe():
         if (tmp_path / "recipe.py").exists():
@@ -63,6 +63,15 @@ def identity(monkeypatch, tmp_path):
 )
 def test_commands(identity, one, other, expected):
     assert differences(identity(one).traits, [identity(other).traits]) == expected
+
+
+@pytest.mark.parametrize(
+    ("folders", "expected"),
+    [(["logs/version_1/best/"], []), ([], []), (["other/version_0/best"], ["checkpoint folder"])],
+)
+def test_checkpoint_folders(identity, folders, expected):
+    first = identity("a.py", checkpoint_folders=["logs/version_0/best"]).traits
+    assert differences(identity("a.py", checkpoint_folders=folders).traits, [first]) == expected
 
 
 def test_folders(identity, monkeypatch, tmp_path):

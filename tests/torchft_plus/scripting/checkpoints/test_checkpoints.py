@@ -385,6 +385,15 @@ def test_a_group_whose_peers_hold_the_state_needs_no_checkpoint(saved, folder, i
     assert weights_of(second.net) == weights_of(first.net)
 
 
+@pytest.mark.parametrize("read_only", [False, True])
+def test_the_folder_that_a_script_resumes_from_identifies_its_run(tmp_path, read_only):
+    with lone_job() as job:
+        job.manager.load_checkpoint(tmp_path, read_only=read_only)
+        job.train(1)
+        traits = job.manager._runtime.control_thread.identity.traits
+    assert ("checkpoint folder" in traits) != read_only
+
+
 def test_a_restarted_group_has_the_checkpoint_s_weights_and_positions_after_its_load(tmp_path, monkeypatch):
     with lone_job() as job:
         job.manager.restore_commit(Head(), {"layout": 3})

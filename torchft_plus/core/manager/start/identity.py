@@ -36,12 +36,15 @@ _OWN_TO_GROUP = re.compile(r"-*(replica|group|security\..*)")
 _RESUMES = _ending_in("resume([-_.].*)?|load.step|^--ckpt_path")
 
 
-def describe(settings: Settings, output_folder: str, accepted: Collection[Code]) -> Identity:
+def describe(
+    settings: Settings, output_folder: str, checkpoint_folders: Sequence[str], accepted: Collection[Code]
+) -> Identity:
     """Return this group's identity.
 
     Args:
         settings: this rank's.
         output_folder: where the trainer writes, or an empty string if that is unknown.
+        checkpoint_folders: those that the script has named so far.
         accepted: the differences that the user accepts. With ``other_program``, files may be edited during the run.
     """
     is_named = settings.job_id != Options().job_id
@@ -51,6 +54,8 @@ def describe(settings: Settings, output_folder: str, accepted: Collection[Code])
     if not is_named:
         if output_folder:
             traits["output folder"] = _digest(os.path.normpath(output_folder))
+        if checkpoint_folders:
+            traits["checkpoint folder"] = _digest(list(map(_without_version, checkpoint_folders)))
         traits["autosave folder"] = _digest(settings.autosave)
         traits |= _traits_of_command()
         if Code.OTHER_PROGRAM not in accepted:
@@ -75,6 +80,11 @@ def is_among(late: Sequence[str], replica_id: str) -> bool:
 def _is_shared(name: str) -> bool:
     """Return False for a flag or key that tells a group its place, or that a restart adds to find its checkpoint."""
     return not (_PLACE.search(name) or _OWN_TO_GROUP.fullmatch(name) or _RESUMES.search(name))
+
+
+def _without_version(folder: str) -> str:
+    """A restarted group counts the version of a Lightning logger up, and still writes to the run's folder."""
+    return re.sub(r"/version_\d+(?=/|$)", "", os.path.normpath(folder))
 
 
 def _arguments() -> dict[str, str]:

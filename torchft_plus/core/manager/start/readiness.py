@@ -56,7 +56,7 @@ def report_ready(job: JobServices, runtime: Runtime) -> None:
     )
     if isinstance(runtime.control_thread, LeaderControlThread):
         runtime.control_thread.identity = identity.describe(
-            runtime.settings, job.peers.output_folder, job.differences.accepted
+            runtime.settings, job.peers.output_folder, job.peers.checkpoint_folders, job.differences.accepted
         )
         runtime.control_thread.starting_groups = job.peers.starting_groups
     if standby.is_waiting():

@@ -45,6 +45,8 @@ class Peers:
         """How many groups the run starts with, or 0 if that is unknown. The first step waits for them (rule R3)."""
         self.output_folder = ""
         """Where the trainer writes, if that is known. Without a job ID, the other groups must name the same (rule L14)."""
+        self.checkpoint_folders: list[str] = []
+        """Like ``output_folder``, for the folders that the script has named for its checkpoints."""
         self._part_s: dict[str, float | None] = {}
         """How long a part of each shared computation took the last time."""
 
