@@ -11,9 +11,11 @@ import pytest
 from support import netfs
 
 from lighthouse.common import buckets
+from lighthouse.common.events import event_line
 from lighthouse.common.io_queue import IoQueue, flush_all
 from lighthouse.common.log_file import QueuedLog
 from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch.events.event_folder import events_so_far
 
 pytestmark = netfs.needs_fuse
 
@@ -55,6 +57,14 @@ def test_a_log_is_continued_and_rotated(server):
         b"1\n2\n3\n",
         b"4\n",
     ]
+
+
+def test_a_launcher_that_adopts_reads_the_earlier_events_after_its_own_uploads(server):
+    folder = server.mount("a", is_bucket=True).path
+    write(folder / "events/launcher.jsonl", event_line("launcher", "warning", text="earlier"))
+    events = events_so_far(folder)
+    write(folder / "events/launcher.jsonl", event_line("launcher", "warning", text="later"))
+    assert [event.text("text") for event in events] == ["earlier"]
 
 
 @pytest.mark.parametrize("failing", ["read", "write"])

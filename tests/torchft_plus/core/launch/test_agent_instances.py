@@ -114,11 +114,18 @@ def test_the_instance_whose_node_died_with_the_last_launcher_is_replaced(launche
 
 
 @pytest.mark.parametrize("incarnations", [(), ("saving",)])
-def test_the_agent_of_a_deleted_pod_is_accepted_only_with_ranks(launcher, incarnations):
+def test_the_agent_of_a_deleted_pod_is_accepted_only_with_ranks(launcher, tmp_path, incarnations):
+    launcher = Launcher(tmp_path, [HOST])  # Only one that adopts can meet a new agent with ranks.
     launcher.pods.deleted.add("old")
     changes = launcher.connect("old", *incarnations)
     assert [type(change) for change in changes] == ([Arrival] if incarnations else [])
     assert launcher.pods.calls == ([] if incarnations else [("leave", "its pod is being deleted")])
+
+
+def test_ranks_that_the_launcher_does_not_adopt_are_sent_to_save(launcher):
+    assert launcher.connect("", "of an earlier launch") == []
+    assert launcher.pods.calls == [("leave", "the launcher cannot adopt them")]
+    assert [type(change) for change in launcher.connect("")] == [Arrival]
 
 
 @pytest.mark.parametrize("keep_ranks", [False, True])

@@ -7,12 +7,14 @@ import heapq
 import json
 import os
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
 from lighthouse.common import strict_paths
+from lighthouse.common.buckets import is_on_bucket
 from lighthouse.common.event_schema import FORMAT
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.history.event import Event, parse_event, source_of
@@ -54,10 +56,15 @@ def events_so_far(folder: Path) -> Iterator[Event]:
     for part in (part for path in paths for part in _parts(path)):
         with contextlib.suppress(OSError):
             sizes[part] = part.stat()
+    # On a bucket, each upload replaces a log with another file, so it could not be recognized later.
+    copied = sizes if is_on_bucket(folder) else ()
+    copies = {part: [zlib.compress(block, 1) for block in _blocks(part)] for part in copied}
 
     def lines(part: Path) -> Iterator[bytes]:
         if part in sizes:
-            for block in _blocks(part, sizes[part]):
+            for block in (
+                map(zlib.decompress, copies.pop(part)) if part in copies else _blocks(part, sizes[part])
+            ):
                 yield from block.splitlines()
 
     return heapq.merge(
