@@ -47,6 +47,9 @@ make_monarch() {
     .venv-monarch/bin/python -m compileall -qq "$(site_packages .venv-monarch)/monarch"
 }
 
+# It shares the torch of .venv-lowest, which scripts/test-packaging makes and which has torchft's release.
+make_torchft_nightly() { make_layer .venv-torchft-nightly .venv-lowest tests/constraints/torchft-nightly.txt; }
+
 make_oldest_frameworks() { make_layer .venv-frameworks-oldest .venv-frameworks tests/constraints/frameworks-oldest.txt; }
 
 # SkyPilot needs older versions of some of our dependencies. It installs itself on its nodes with uv.

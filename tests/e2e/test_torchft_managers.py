@@ -1,7 +1,6 @@
-"""Real training processes of torchft 0.2.0, from its wheel, on our Lighthouse: one is killed, the others continue, it
-heals.
+"""torchft's own managers, of release 0.2.0 and of a nightly with the protocol of 0.3, on our Lighthouse.
 
-Needs a Python with torchft, named by TORCHFT_PYTHON or made by ``scripts/bench`` (``.venv-torchft``).
+The release's Python is named by TORCHFT_PYTHON or made by ``scripts/bench``. ``scripts/test --ci`` makes both.
 """
 
 from __future__ import annotations
@@ -25,28 +24,28 @@ ROOT = Path(__file__).resolve().parents[2]
 TRAINER = Path(__file__).parent / "torchft_trainer.py"
 OWN_PYTHON = ROOT / ".venv-torchft" / "bin" / "python"
 PYTHON = os.environ.get("TORCHFT_PYTHON") or (str(OWN_PYTHON) if OWN_PYTHON.exists() else None)
+NIGHTLY_PYTHON = ROOT / ".venv-torchft-nightly" / "bin" / "python"
 FOR_EVER = 1_000_000
 DEADLINE_S = 90.0
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.timeout(400),
-    pytest.mark.skipif(
-        PYTHON is None, reason="no torchft: set TORCHFT_PYTHON to a Python with torchft 0.2.0"
-    ),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+needs_release = pytest.mark.skipif(
+    PYTHON is None, reason="no torchft: set TORCHFT_PYTHON to a Python with torchft 0.2.0"
+)
+needs_nightly = pytest.mark.skipif(
+    not NIGHTLY_PYTHON.exists(), reason="no nightly of torchft: scripts/test --ci installs it"
+)
 
 
 class Group:
     """One incarnation of a torchft replica group."""
 
-    def __init__(self, folder: Path, name: str, life: int, lighthouse: str) -> None:
-        assert PYTHON is not None
+    def __init__(self, python: str, folder: Path, name: str, life: int, lighthouse: str) -> None:
         self.log = folder / f"{name}.{life}.log"
         self._lines = folder / f"{name}.{life}.jsonl"
         environment = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"} | {"RUST_LOG": "error"}
         with self._lines.open("wb") as out, self.log.open("wb") as err:
-            command = [PYTHON, str(TRAINER), name, str(FOR_EVER), lighthouse]
+            command = [python, str(TRAINER), name, str(FOR_EVER), lighthouse]
             self.process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
 
     def commits(self) -> list[dict[str, Any]]:
@@ -70,11 +69,11 @@ def lighthouse() -> Iterator[LighthouseServer]:
 
 
 @pytest.fixture
-def start(tmp_path: Path, lighthouse: LighthouseServer) -> Iterator[Callable[..., Group]]:
+def start(python: str, tmp_path: Path, lighthouse: LighthouseServer) -> Iterator[Callable[..., Group]]:
     groups: list[Group] = []
 
     def start_group(name: str, life: int = 1) -> Group:
-        groups.append(Group(tmp_path, name, life, lighthouse.address()))
+        groups.append(Group(python, tmp_path, name, life, lighthouse.address()))
         return groups[-1]
 
     yield start_group
@@ -101,7 +100,23 @@ def assert_equal_states(groups: list[Group]) -> None:
     assert not [step for step, crcs in seen.items() if len(crcs) > 1]
 
 
+@needs_nightly
+def test_the_nightlys_managers_get_each_others_handles(lighthouse: LighthouseServer) -> None:
+    command = [NIGHTLY_PYTHON, Path(__file__).with_name("torchft_handles.py"), lighthouse.address()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert done.returncode == 0, done.stderr
+    by_rank = [["a0", "b0"], ["a1", "b1"]]
+    assert json.loads(done.stdout) == {caller: handles for handles in by_rank for caller in handles}
+
+
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "python",
+    [
+        pytest.param(PYTHON, marks=needs_release, id="release"),
+        pytest.param(str(NIGHTLY_PYTHON), marks=needs_nightly, id="nightly"),
+    ],
+)
 def test_torchfts_managers_survive_a_kill_and_heal(
     start: Callable[..., Group], lighthouse: LighthouseServer
 ) -> None:
