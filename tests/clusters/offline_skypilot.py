@@ -6,6 +6,7 @@ accelerators, uv, and the dependencies of its runtime.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shlex
 import subprocess
@@ -70,7 +71,7 @@ class SkyPilotOnSlurm(SlurmCluster):
         assert ":/root:" in users
         _write(self.folder / "passwd", users.replace(":/root:", f":{self._home}:"))
         for cluster in self._clusters:
-            self.install_runtime(cluster)
+            self._install_runtime(cluster)
         super().open()
         ssh = Ssh(self.folder)
         login = self.network.address(CONTROLLER)
@@ -102,14 +103,15 @@ class SkyPilotOnSlurm(SlurmCluster):
         shell.define(f"PATH={ENVIRONMENT}/bin:$PATH")
         return shell
 
-    def home_of(self, cluster: str) -> Path:
-        """Return the home of a cluster's nodes."""
-        return self._home / f".sky_clusters/{cluster}-{_USER}"
+    def install_uv(self, cluster: str) -> None:
+        """Put uv into the home of a cluster's nodes, which SkyPilot deletes before a recovery."""
+        link = self._home / f".sky_clusters/{cluster}-{_USER}/.local/bin/uv"
+        with contextlib.suppress(FileExistsError, FileNotFoundError):
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(ENVIRONMENT / "bin/uv")
 
-    def install_runtime(self, cluster: str) -> None:
-        """Put in place what SkyPilot would download for a cluster."""
-        (self.home_of(cluster) / ".local/bin").mkdir(parents=True)
-        (self.home_of(cluster) / ".local/bin/uv").symlink_to(ENVIRONMENT / "bin/uv")
+    def _install_runtime(self, cluster: str) -> None:
+        self.install_uv(cluster)
         packages = next(ENVIRONMENT.glob("lib/*/site-packages"))
         for node in NODES:
             runtime = self.folder / f"tmp-{node}/{cluster}-{_USER}/skypilot-runtime"

@@ -113,18 +113,25 @@ def test_sky_jobs_launch_recovers_a_lost_task_while_the_other_group_trains(make_
     with skypilot_on_slurm(tmp_path, "launcher-1", "group-0-1", "group-1-1") as skypilot:
         shell = skypilot.shell(run)
         print_job, make_token, launch = commands(HOSTS, "SkyPilot")
-        (tmp_path / "sky.yaml").write_text("launcher: {resources: {cpus: 1, memory: 2}}")
+        (tmp_path / "sky.yaml").write_text("all: {resources: {infra: slurm}}")
         shell.do(f"{print_job} {offline_setup(run)}")
         shell.do(make_token)
         sky = shell.start("sky", launch, answer="y\n")
+        run.launcher = sky
         await_folder(run, tmp_path / "runs")
         run.await_all()
         [node] = skypilot.ask("squeue", "-ho%N", "--name=group-1-1-0123abcd").split()
         since = skypilot.fail_node(node)
         run.await_all(since, ["replica_0"])
-        run.until(lambda: run.life("replica_1")["time"] > since, "SkyPilot to recover the task", 1200)
+
+        def is_recovered() -> bool:
+            skypilot.install_uv("group-1-1")
+            return run.life("replica_1")["time"] > since
+
+        run.until(is_recovered, "SkyPilot to recover the task", 1200)
         run.await_life("replica_1", since)
         assert run.life("replica_0")["life"] == 1
+        run.launcher = None  # It ends long after the run.
         assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
         assert sky.wait(600) == 0
 
@@ -200,6 +207,7 @@ def test_the_survivors_train_through_a_lost_group_a_lost_launcher_and_a_notice(n
     assert all((job.home(name) / "uploaded").exists() for name in job.machines)
     summary = json.loads((run.folder / "summary.json").read_text())
     assert (summary["lost_steps"], summary["total_losses"], summary["digests"]["unequal"]) == ([], [], 0)
+    assert [failure["replica_id"] for failure in summary["failures"]][:1] == ["replica_1"]
     assert set(steps_of(run)) == set(range(1, summary["steps"] + 1)), "no event was lost with the launcher"
     log = run.folder / "hosts/host-1-0/events/replica_1.0.jsonl"
     assert read_events(log, "commit")[-1]["step"] == summary["steps"]

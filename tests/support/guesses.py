@@ -248,11 +248,18 @@ GUESSES = (
         marks="UNACCEPTED_POD_S",
     ),
     Entry(
-        "On SkyPilot, a relative checkpoint folder is assumed to vanish with the cluster, and an absolute one to"
-        " last.",
-        if_wrong="The warning is needless, or **it is missing and the checkpoints vanish.**",
+        "On SkyPilot, a relative folder for checkpoints or runs is assumed to vanish with its node, and an absolute one"
+        " to be shared and to last.",
+        if_wrong="The warning is needless, or **it is missing and the checkpoints vanish.** If the run folders are not"
+        " shared, the agents do not find the launcher, and say so.",
         files="tools/commands/rendering.py",
-        marks="_skypilot",
+        marks="_folder_on_skypilot",
+    ),
+    Entry(
+        "The ID of a task in a managed SkyPilot job ends with the numbers of the job and the task.",
+        if_wrong="The tasks of a job group choose different run folders, and the agents do not find the launcher.",
+        files="tools/commands/skypilot_task.py",
+        marks="job_name",
     ),
     Entry(
         'With DiLoCo, "step N" in a message is taken for a number of syncs, and is converted.',
