@@ -105,8 +105,8 @@ class JobGroup:
         hooks = []
         for name, home in zip(names, homes, strict=True):
             [hook] = self._tasks[name]["config"]["hooks"]
-            assert hook["events"] == ["preemption"]
-            command = ["sh", "-c", f"{hook['run']} && test -e ~/uploaded"]
+            assert "preemption" in hook["events"]
+            command = ["sh", "-c", f"{hook['run']}test -e ~/uploaded"]
             hooks.append(self._run.start(f"hook-{name}", command, HOME=str(home)))
         self.until(lambda: all(hook.poll() is not None for hook in hooks), "the hooks")
         assert [hook.returncode for hook in hooks] == [0] * len(names)

@@ -523,7 +523,10 @@ def _skypilot(options: argparse.Namespace) -> int:
             " checkpoint, and sky launch fails."
         )
     if not chosen.is_folder_shared:
-        of_group = " The job group then needs Kubernetes, and restarts all groups if it loses the launcher."
+        of_group = (
+            " The job group then needs Kubernetes. A recovered launcher restarts all groups, and has forgotten a stop"
+            " and the number of retries."
+        )
         _warn(
             f"the logs and the verdict are written to {folder}, which goes with its node."
             f"{'' if options.single_task else of_group} Set launch.folder to an absolute path on a bucket or a file"

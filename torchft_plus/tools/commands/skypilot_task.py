@@ -164,7 +164,7 @@ def _launcher(job: _Job) -> int:
         _say(str(error))
         status = ExitCode.REFUSED
     except OSError as error:  # The groups may be training, and another node has a new mount.
-        _say(f"the run folder cannot be read ({error}), so SkyPilot recovers this task.")
+        _say(f"the run folder cannot be used ({error}), so SkyPilot recovers this task.")
         status = TRY_AGAIN
     if status == TRY_AGAIN and not job.options.single:
         return status
@@ -189,6 +189,8 @@ def _conduct(job: _Job, children: _Children) -> int:
         ownership.write_own(folder / _TASK_FILE, task_id)
         publish(job.address_file, join_address(address, job.options.port))
     except OSError as error:
+        if attempt > 1 or strict_paths.exists(job.address_file):  # It has worked before.
+            raise
         raise ConfigError(
             f"{folder} cannot be written ({error.strerror}): name another launch.folder."
         ) from error

@@ -53,7 +53,11 @@ else
   trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
   {launcher}fi
 """
-_HOOK = 'read -r node shell <{pids} && kill "$node" && while kill -0 "$shell" 2>/dev/null; do sleep 1; done'
+_HOOK = """\
+read -r node shell <{pids} || exit 0
+if grep -qs skypilot_task "/proc/$node/cmdline"; then kill "$node"; fi
+while kill -0 "$shell" 2>/dev/null; do sleep 1; done
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,7 +184,7 @@ def _task(
     run: RunFile, options: SkyPilotOptions, name: str, nodes: int, resources: Object, commands: str
 ) -> Object:
     hook = {
-        "events": ["preemption"],
+        "events": ["preemption", "down"],  # The groups also save if the job fails or is cancelled.
         "run": _HOOK.format(pids=_pids(name)),
         "timeout": min(_LONGEST_HOOK_S, math.ceil(longest_shutdown_s(run))),
     }
@@ -197,8 +201,8 @@ def _task(
 
 
 def _pids(task: str) -> str:
-    """Return the file in which the hook finds a node's process and its shell."""
-    return f"~/.torchft-plus-{task}.pids"
+    """Return the file in which the hook finds a node's process and its shell. Nodes may share their home."""
+    return f"~/.torchft-plus-{task}-$(uname -n).pids"
 
 
 def _in_foreground(task: str, command: str) -> str:
