@@ -347,6 +347,34 @@ def test_a_loop_loses_no_step_without_its_launcher(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.turn(0)
+def test_a_loop_is_tried_again_after_status_75(cluster: Cluster) -> None:
+    run = PodRun(cluster, "", "outage_limit_ms = 60000")
+    run.apply()
+    run.await_all()
+    run.await_unsaved_steps()
+
+    stage("The run ends with [status 75](restart-rules.md#when-no-usable-quorum-exists)")
+    deployment = "/apis/apps/v1/namespaces/default/deployments/demo-lighthouse"
+    cluster.server.patch(deployment, {"spec": {"replicas": 0}})
+    run.until(lambda: not cluster.running("lighthouse"), "the Lighthouse to end")
+    cluster.ready("g1").kill()  # The other group now needs a new quorum.
+    (first,) = cluster.until(lambda: run.events("launcher", "over"), "the end of the first try")
+    assert first["exit_code"] == 75
+    last_step = run.events("replica_0.0", "commit")[-1]["step"]
+    (first_launch,) = run.events("launcher", "run")
+    cluster.server.patch(deployment, {"spec": {"replicas": 1}})
+    run.folder = run.folder.with_name(f"{run.folder.name}-try-2")
+    run.await_launcher(first["time"])
+    assert min(run.events(f"{name}.0", "commit")[0]["step"] for name in run.names) == last_step + 1
+    assert run.events("launcher", "run")[0]["run_id"] == first_launch["run_id"] != ""
+    assert (len(cluster.pods("g0")), len(cluster.pods("launcher"))) == (2, 1)
+    summary = run.finish_as_stock()
+    assert (summary["exit_code"], summary["lost_steps"]) == (0, [])
+    check_that_roles_sufficed(cluster)
+
+
+@pytest.mark.long
 @pytest.mark.turn(1)
 def test_idle_pods_write_little_and_are_replaced_whatever_else_runs_in_them(cluster: Cluster) -> None:
     def await_replacement(pod: Pod, part: str) -> None:

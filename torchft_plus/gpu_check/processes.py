@@ -8,8 +8,7 @@ import os
 import statistics
 import time
 import traceback
-from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from typing import cast
@@ -20,6 +19,7 @@ import torch.distributed as dist
 from lighthouse.common.deadlines import START_S
 from torchft_plus.core.communicators.stores import serve_store
 from torchft_plus.core.device.sharing import as_own_host
+from torchft_plus.core.process.patching import with_variables
 from torchft_plus.gpu_check.group import Group
 
 LIMIT_S = 240
@@ -100,18 +100,6 @@ def serve(check: Callable[..., Rows], rank: Rank, arguments: tuple[object, ...],
     os._exit(0)
 
 
-@contextmanager
-def _exported(variables: Mapping[str, str]) -> Generator[None]:
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables:
-            del os.environ[name]
-        os.environ.update(before)
-
-
 def run(
     check: Callable[..., Rows], size: int, size_mb: int, backend: str, *arguments: object, **variables: str
 ) -> Rows:
@@ -132,7 +120,7 @@ def run(
             args=(check, Rank(number, size, store.port, size_mb, backend, shared_gpus), arguments, writer),
             daemon=True,
         )
-        with _exported(variables):
+        with with_variables(variables):
             process.start()
         writer.close()
         running[reader] = number, process

@@ -37,6 +37,8 @@ class BackendTraits:
     """
     moves_launcher: bool = False
     """Whether SIGTERM means that the scheduler starts the launcher elsewhere, so that the groups must train on."""
+    keeps_hosts_to_try_again: bool = False
+    """Whether a run that ends with status 75 leaves its hosts to the ``wrapper``, which launches it again."""
     takes_host_mesh: bool = False
     """Whether it runs on the ``hosts`` that a caller passes to ``run_job``."""
     deploys_lighthouse: bool = False
@@ -68,6 +70,7 @@ BACKENDS: dict[BackendName, BackendTraits] = {
             "kubectl logs --tail=-1 -l torchft-plus/run=$TORCHFT_PLUS_RUN,app.kubernetes.io/component=host"
         ),
         moves_launcher=True,
+        keeps_hosts_to_try_again=True,
         deploys_lighthouse=True,
     ),
     "monarch": BackendTraits(

@@ -26,7 +26,7 @@ from lighthouse.common.queued_logging import vital_thread
 from lighthouse.common.security import Security
 from lighthouse.history.event import Event
 from lighthouse.history.run import RunHistory
-from lighthouse.history.summary import Summary
+from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE, JOB_FILE
 from torchft_plus.core.config import RunFile
@@ -170,6 +170,8 @@ class Supervisor:
         """How the run has ended, which ends the loop. It is the policy's last effect, unless ``_leaves_ranks``."""
         self._leaves_ranks = False
         """Whether the ranks keep running after this launcher exits, for another launcher to adopt."""
+        self._is_tried_again = False
+        """Whether the run has ended with status 75, and its next launch needs the hosts."""
         self._ended_groups: list[str] = []
         """The groups in this launcher's last event "groups_ended"."""
 
@@ -765,6 +767,9 @@ class Supervisor:
         summary = self._history.summary(end, stopped_by, ended_at=time.time())
         if self._notice is not None:
             summary.stock_comparison = self._notice.update()
+        launch = self._run.launch
+        if launch.cluster.traits.keeps_hosts_to_try_again and not launch.rehearse:
+            self._is_tried_again = summary.exit_code == ExitCode.TRY_AGAIN
         unfired = list(self._history.record.unfired_chaos)
         self._log.emit(
             "over",
@@ -790,7 +795,11 @@ class Supervisor:
     @property
     def _keeps_ranks(self) -> bool:
         """Whether the groups are left to the next launcher. One that fails leaves them too, if they can be adopted."""
-        return self._leaves_ranks or (self._end is None and self._run.launch.cluster.adopt)
+        return (
+            self._leaves_ranks
+            or (self._end is None and self._run.launch.cluster.adopt)
+            or self._is_tried_again
+        )
 
     def _end_all(self) -> None:
         """Stop every process that was started. The groups have already exited, unless the supervisor raised an exception."""

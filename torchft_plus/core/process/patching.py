@@ -1,8 +1,9 @@
-"""Replaces attributes of a framework's objects for a while, where it has no hook."""
+"""Replaces attributes of a framework's objects for a while, where it has no hook, and environment variables."""
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import os
+from collections.abc import Generator, Mapping
 from contextlib import ExitStack, contextmanager
 
 
@@ -22,3 +23,16 @@ def replaced(owner: object, **values: object) -> Generator[None]:
                 stack.callback(delattr, owner, name)
             setattr(owner, name, value)
         yield
+
+
+@contextmanager
+def with_variables(variables: Mapping[str, str]) -> Generator[None]:
+    """Set environment variables within the block."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)

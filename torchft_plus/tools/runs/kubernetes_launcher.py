@@ -8,13 +8,20 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from lighthouse.common.command_line import complain
+from lighthouse.common.exit_status import TRY_AGAIN
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun
+from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
 from torchft_plus.core.launch.verdict import Verdict
+from torchft_plus.core.process.own_saves import RUN_ID_VARIABLE
+from torchft_plus.core.process.patching import with_variables
+from torchft_plus.tools.commands.batch.decisions import MAX_RETRIES
 from torchft_plus.tools.runs.run import RunEnded
 
 logger = logging.getLogger(__name__)
+
+_FOLDER = "--launch.folder="
 
 
 def launch(
@@ -44,14 +51,42 @@ def launch(
 def _conduct(
     run: KubernetesRun, arguments: Sequence[str], conduct: Callable[[Sequence[str]], Verdict]
 ) -> int:
-    if arguments[-1].endswith(RUN_UID):
-        # If this fails, nothing is ended, because the groups may be training. The Job's next pod tries again.
-        arguments = [*arguments[:-1], arguments[-1].removesuffix(RUN_UID) + run.uid()]
-    folders = [word.partition("=")[2] for word in arguments if word.startswith("--launch.folder=")]
-    adopts = bool(folders) and os.path.exists(Path(folders[-1], "events"))
+    """Launch the run, and again after each status 75. A later pod skips the tries whose run folders have a verdict."""
+    others = [word for word in arguments if not word.startswith(_FOLDER)]
+    given = [word.removeprefix(_FOLDER) for word in arguments if word.startswith(_FOLDER)]
+    # If this fails, nothing is ended, because the groups may be training. The Job's next pod tries again.
+    uid = run.uid()
+    first = (given[-1] if given else f"outputs/{RUN_UID}").replace(RUN_UID, uid)
+    variables = {RUN_ID_VARIABLE: uid}
+    for number in range(1, MAX_RETRIES + 2):
+        folder = first if number == 1 else f"{first}-try-{number}"
+        adopts = os.path.exists(Path(folder, "events"))
+        if number > 1 and not adopts:
+            logger.warning("The run starts again on new pods (retry %d of %d).", number - 1, MAX_RETRIES)
+            run.replace_hosts()
+        with with_variables(variables):
+            status = _try(run, [*others, _FOLDER + folder], conduct, adopts, is_last=number > MAX_RETRIES)
+        if status != TRY_AGAIN:
+            return status
+        variables[CONTINUES_VARIABLE] = folder
+    logger.error("%d launches have ended with status %d, so the run ends.", MAX_RETRIES + 1, TRY_AGAIN)
+    run.end()
+    return TRY_AGAIN
+
+
+def _try(
+    run: KubernetesRun,
+    arguments: Sequence[str],
+    conduct: Callable[[Sequence[str]], Verdict],
+    adopts: bool,
+    is_last: bool,
+) -> int:
+    """Return the status of one launch. After status 75, the JobSets are still running."""
     try:
         return conduct(arguments).exit_code
     except RunEnded as error:
+        if error.exit_code == TRY_AGAIN and not is_last:
+            return TRY_AGAIN
         is_own_verdict = not run.is_first_pod()  # A new Job must not report an earlier run's result.
         run.end()
         if is_own_verdict:  # The last pod died between its verdict and its exit.

@@ -66,7 +66,7 @@ class KubernetesRun:
             return self.api.call("GET", self._config_map)[1]["metadata"]["uid"]
         except ApiError as error:
             raise ConfigError(
-                f"the launcher cannot read the run's ConfigMap, whose UID names the run folder: {error}."
+                f"the launcher cannot read the run's ConfigMap, whose UID names the run: {error}."
             ) from error
 
     def allow_retries(self) -> None:
@@ -93,6 +93,16 @@ class KubernetesRun:
         if (pod := self._own_pod()) is not None:
             write = delete_pod(self.paths, pod["metadata"]["name"], pod["metadata"]["uid"], has_exited=True)
             attempt("delete the launcher's pod", partial(self.send, write))
+
+    def replace_hosts(self) -> None:
+        """Delete the pods of all agents, so that their Jobs create new ones. The JobSets keep their quota."""
+
+        def delete_pods() -> None:
+            for pod in list_all(self.api, self.paths.agent_pods, read_pod)[0]:
+                if pod.is_current:
+                    self.send(delete_pod(self.paths, pod.name, pod.uid))
+
+        attempt("delete the pods of the last try", delete_pods)
 
     def keep_job_sets(self) -> None:
         """Keep the JobSets from vanishing when their agents exit, after which an apply would start them again."""

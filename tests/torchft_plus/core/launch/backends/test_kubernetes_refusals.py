@@ -1,18 +1,23 @@
-"""What a launcher's pod ends and reports when it refuses to start."""
+"""What a launcher's pod ends and reports when it refuses to start, and when it tries again."""
 
+import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
-from kubernetes_stand_ins import Api, job_set
+from kubernetes_stand_ins import Api, job_set, pod
 
 from lighthouse.common.events import EventLog
-from lighthouse.common.kubernetes import DIGEST_VARIABLE, RUN_VARIABLE
+from lighthouse.common.kubernetes import DIGEST_VARIABLE, RUN_UID, RUN_VARIABLE
 from torchft_plus.cli import main
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends import kubernetes_run
 from torchft_plus.core.launch.backends.kubernetes_objects import read_job_set
 from torchft_plus.tools.runs.kubernetes_launcher import launch
+from torchft_plus.tools.runs.run import RunEnded
+
+CONFIG_MAP = {"metadata": {"name": "demo-run", "uid": "7a"}}
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +50,7 @@ def test_a_refusal_ends_no_training_run_and_repeats_only_its_own_verdict(
     earlier_run, failed_pods, status, ends, tmp_path, monkeypatch, capsys
 ):
     folder = tmp_path / "runs/demo-7a"
-    api = Api(jobsets=[job_set(0)], configmaps=[{"metadata": {"name": "demo-run", "uid": "7a"}}])
+    api = Api(jobsets=[job_set(0)], configmaps=[CONFIG_MAP])
     launcher_job = api.objects["jobs"]["demo-launcher"]
     launcher_job["status"] = {"failed": failed_pods}
     if earlier_run == "unknown":
@@ -77,8 +82,47 @@ def test_a_refusal_ends_no_training_run_and_repeats_only_its_own_verdict(
 @pytest.mark.parametrize("others", [[], ["istio-proxy"]])
 def test_a_launcher_that_fails_is_replaced_despite_an_injected_container(others, monkeypatch):
     containers = [{"name": name} for name in ("launcher", *others)]
-    api = Api(pods=[{"metadata": {"name": "own", "uid": "own"}, "spec": {"containers": containers}}])
+    api = Api(
+        pods=[{"metadata": {"name": "own", "uid": "own"}, "spec": {"containers": containers}}],
+        configmaps=[CONFIG_MAP],
+    )
     monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
     with pytest.raises(ZeroDivisionError):
         launch(["--launch.adopt=true"], {RUN_VARIABLE: "demo"}, lambda _: 1 / 0)
     assert ("own" not in api.objects["pods"]) == bool(others)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "past"),
+    [([75, 75, 0], 0), ([75, 75, 0], 2), ([75, 1], 0), ([9], 0), ([75] * 6, 0), ([75] * 6, 5)],
+)
+def test_status_75_leads_to_another_try_of_the_same_run_on_new_pods(statuses, past, tmp_path, monkeypatch):
+    """An earlier pod of the launcher has seen the first ``past`` tries to their end."""
+
+    def conduct(arguments):
+        folder = arguments[-1].removeprefix("--launch.folder=")
+        number = folders.index(folder)
+        if number < past:
+            raise RunEnded(Path(folder), statuses[number])
+        assert ("host" in api.objects["pods"]) == (number == 0)
+        assert not read_job_set(api.objects["jobsets"]["demo-g0"]).ending
+        tries.append((folder, os.environ["TORCHFT_PLUS_RUN_ID"], os.environ.get("TORCHFT_PLUS_CONTINUES")))
+        api.put("pods", pod("host"))
+        return SimpleNamespace(exit_code=statuses[number])
+
+    api = Api(jobsets=[job_set(0)], pods=[pod("host")], configmaps=[CONFIG_MAP])
+    monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
+    monkeypatch.setattr(kubernetes_run.KubernetesRun, "other_containers", lambda _: [])
+    folders = [f"{tmp_path}/7a", *(f"{tmp_path}/7a-try-{number}" for number in range(2, len(statuses) + 1))]
+    for folder in folders[:past]:
+        Path(folder, "events").mkdir(parents=True)
+    tries = []
+    assert launch([f"--launch.folder={tmp_path}/{RUN_UID}"], {RUN_VARIABLE: "demo"}, conduct) == statuses[-1]
+    assert (
+        tries
+        == [(folder, "7a", earlier) for earlier, folder in zip([None, *folders], folders, strict=False)][
+            past:
+        ]
+    )
+    # After any other status, the launch itself ends the JobSets.
+    assert bool(read_job_set(api.objects["jobsets"]["demo-g0"]).ending) == (statuses[-1] == 75)
