@@ -73,6 +73,63 @@ def workload(owner, *conditions, active=True, held=False, version="v1beta2"):
     }
 
 
+class Kueue:
+    """Plays ``waitForPodsReady`` of Kueue 0.21 for JobSets of one pod each, with room for all of them.
+
+    Kueue evicts a Workload whose pods are not all ready 30 minutes after its admission, or after one has failed. It queues
+    that again after 60 s, and after twice as long each further time. Beyond ``backoffLimitCount`` it deactivates it.
+    """
+
+    TIMEOUT_S = 1800
+
+    def __init__(self, job_sets, block_admission=False, backoff_limit=None):
+        self.job_sets = job_sets
+        self.workloads = [workload(one["metadata"]["uid"]) for one in job_sets]
+        self._block_admission = block_admission
+        self._backoff_limit = backoff_limit
+        self.evictions = [0] * len(job_sets)
+        self._requeue_at_s = [0] * len(job_sets)
+        self._unready_since_s = {}
+
+    def apply(self, write):
+        """Take the launcher's patch of a Workload."""
+        (target,) = (one for one in self.workloads if write.path.endswith(f"/{one['metadata']['name']}"))
+        _merge(target, write.body)
+
+    def turn(self, now_s, is_ready):
+        """Evict and admit. ``is_ready`` gets the index of an admitted JobSet."""
+        for index, (spec, own) in enumerate(
+            zip((one["spec"] for one in self.job_sets), self.workloads, strict=True)
+        ):
+            if spec["suspend"] or not own["spec"]["active"] or is_ready(index):
+                self._unready_since_s.pop(index, None)
+                spec["suspend"] |= not own["spec"]["active"]
+            elif now_s - self._unready_since_s.setdefault(index, now_s) >= self.TIMEOUT_S:
+                self._evict(index, now_s)
+        for index, own in enumerate(self.workloads):
+            is_due = own["spec"]["active"] and now_s >= self._requeue_at_s[index]
+            is_blocked = self._block_admission and self._unready_since_s
+            if self.job_sets[index]["spec"]["suspend"] and is_due and not is_blocked:
+                self.job_sets[index]["spec"]["suspend"] = False
+                own["status"]["conditions"] = [condition("QuotaReserved")]
+                self._unready_since_s[index] = now_s
+
+    def _evict(self, index, now_s):
+        own = self.workloads[index]
+        message = f"Exceeded the PodsReady timeout default/{own['metadata']['name']}"
+        if self.evictions[index] == self._backoff_limit:
+            own["spec"]["active"] = False
+            message = "The workload is deactivated due to exceeding the maximum number of re-queuing retries"
+        own["status"]["conditions"] = [
+            condition("Evicted", message=message),
+            condition("QuotaReserved", "False"),
+        ]
+        self.job_sets[index]["spec"]["suspend"] = True
+        self._requeue_at_s[index] = now_s + min(60 * 2 ** self.evictions[index], 3600)
+        self.evictions[index] += 1
+        del self._unready_since_s[index]
+
+
 def _merge(target, patch):
     for key, value in patch.items():
         if value is None:

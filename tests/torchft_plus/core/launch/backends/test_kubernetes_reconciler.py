@@ -1,7 +1,18 @@
 """What the launcher concludes from a run's JobSets and Workloads, and how it changes them."""
 
 import pytest
-from kubernetes_stand_ins import DELETED, PULLING, condition, containers, exited, job_set, pod, workload
+from kubernetes_stand_ins import (
+    DELETED,
+    PULLING,
+    RUNNING,
+    Kueue,
+    condition,
+    containers,
+    exited,
+    job_set,
+    pod,
+    workload,
+)
 
 from torchft_plus.cli import main
 from torchft_plus.core.launch.backends.kubernetes_events import Subject
@@ -169,6 +180,53 @@ def test_groups_that_suffice_train_on_without_the_first_ones():
 def test_queued_groups_stay_in_the_queue_if_any_one_can_train():
     job_sets = [job_set(group, queue=True, suspend=True) for group in range(2)]
     assert Run(TWO, job_sets, [], [workload("demo-g0"), workload("demo-g1")]).changes() == {}
+
+
+def play(kueue, hosts, starts, until_s, **needs):
+    """Return the hosts' states at each half minute. ``starts(group, now_s)`` says whether its pod can run then."""
+    run = Run(hosts, kueue.job_sets, [], kueue.workloads, wait_s=600, **needs)
+    states = []
+    for now_s in range(0, until_s, 30):
+        kueue.turn(now_s, lambda group, now_s=now_s: starts(group, now_s))
+        pods = [
+            pod(
+                f"{group}-{kueue.evictions[group]}",
+                RUNNING if starts(group, now_s) else PULLING,
+                f"{group}-0",
+            )
+            for group, one in enumerate(kueue.job_sets)
+            if not one["spec"]["suspend"]
+        ]
+        run.show(kueue.job_sets, pods, kueue.workloads)
+        plan = run.core.plan(now_s)
+        for write in plan.writes:
+            kueue.apply(write)
+        states.append(plan.statuses)
+    return states
+
+
+@pytest.mark.parametrize("block_admission", [False, True])
+@pytest.mark.parametrize("fails_at_s", [0, 600], ids=["start", "recovery"])
+def test_a_group_that_kueue_evicts_for_unready_pods_waits_and_returns(block_admission, fails_at_s):
+    def starts(group, now_s):
+        return group == 0 or not fails_at_s <= now_s < 5000
+
+    kueue = Kueue([job_set(group, queue=True, suspend=True) for group in range(2)], block_admission)
+    states = play(kueue, TWO, starts, 6000, least_groups=2)
+    assert kueue.evictions == [0, 2]
+    assert {state["host-0-0"].phase for state in states} == {HostPhase.RUNNING}
+    assert HostPhase.GONE not in {state["host-1-0"].phase for state in states}
+    evicted = states[(fails_at_s + Kueue.TIMEOUT_S) // 30 + 1]["host-1-0"]
+    assert evicted.phase is HostPhase.QUEUED and "Exceeded the PodsReady timeout" in evicted.reason
+    assert states[-1]["host-1-0"].phase is HostPhase.RUNNING
+
+
+def test_a_group_that_kueue_stops_requeuing_stays_out_and_says_how_to_continue():
+    kueue = Kueue([job_set(group, queue=True, suspend=True) for group in range(2)], backoff_limit=1)
+    last = play(kueue, TWO, lambda group, _: group == 0, 6000)[-1]
+    assert kueue.evictions == [0, 2] and last["host-0-0"].phase is HostPhase.RUNNING
+    assert last["host-1-0"].phase is HostPhase.QUEUED
+    assert "re-queuing retries): set its spec.active to continue" in last["host-1-0"].reason
 
 
 def test_a_workload_that_somebody_else_has_deactivated_is_only_reported():
