@@ -11,7 +11,7 @@ pytestmark = pytest.mark.e2e
 @pytest.mark.timeout(240)
 def test_torchs_reconfigurable_gloo_survives_a_kill_and_a_return(make_cluster: MakeCluster) -> None:
     cluster = started(make_cluster, ["a", "b", "c"], process_group="torch_gloo")
-    killed = cluster.kill("a")  # Its leader hosts the store.
+    killed = cluster.kill("a")
     cluster.until_step("b", cluster.step("b") + 3)
     cluster.start("a")
     cluster.until_event("a", "in_sync", 120, after=killed)

@@ -31,11 +31,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 NOBODY = 65534
 SCRIPT = """\
 import os, pathlib, time
-import torchft_plus as ft
 import torch
 
 if int(os.environ.get("WORLD_SIZE", 1)) > 1:
     torch.distributed.init_process_group("gloo")
+import torchft_plus as ft
+
 manager = ft.Manager()
 model = torch.nn.Linear(4, 1)
 loader = torch.utils.data.DataLoader(torch.ones(64, 4), batch_size=4)
@@ -174,9 +175,11 @@ def assert_finished(processes):
 
 
 def test_the_sockets_of_a_launched_run(start):
-    """The launcher starts cold, so that its ranks import the package with their own variables."""
+    """Without the zygote, the ranks start torch's store before they have imported anything of ours."""
     options = ["--replicas=1", "--ranks-per-replica=2", "--autosave=saves", "--launch.http_bind=127.0.0.1:0"]
-    launcher = start(subprocess.Popen, "-m", "torchft_plus", "run", *options, "train.py")
+    launcher = start(
+        subprocess.Popen, "-m", "torchft_plus", "run", "--launch.zygote=false", *options, "train.py"
+    )
     found = inspect([launcher], ranks=2)
     # The only store is the one of init_process_group. Two dashboards and the state of two ranks are served by HTTP.
     assert (found["torch's store"], found["gRPC"], found["HTTP refusals"]) == (1, 1, 4), found

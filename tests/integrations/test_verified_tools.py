@@ -12,6 +12,7 @@ from torch.distributed import TCPStore
 
 from torchft_plus.core.launch.host.rank_environment import patching_path
 from torchft_plus.core.process.recorder_notes import NOTES, VARIABLE, RecorderSettings
+from torchft_plus.core.recording import channel
 from torchft_plus.tools.verify.rehearsal import one_job
 
 FORKED_VERIFY = str(forks.ROOT / "tests/torchft_plus/tools/verify/forked_verify.py")
@@ -127,7 +128,9 @@ def test_the_stock_job_of_a_rehearsal_saves_nothing_even_if_it_stops_early(packa
         check=True,
         timeout=560,
     )
-    assert store.check([NOTES]) and store.get(NOTES).count(b"began_s") == 4
+    assert (
+        store.check([NOTES]) and channel.received(RecorderSettings(0), store.get(NOTES)).count("began_s") == 4
+    )
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["train.py"]
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import hmac
 import socket
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from torch.distributed import Store, TCPStore
 
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.process.sealing import derive, seal, unseal
 
 
 def serve_store(host: str, timeout_ms: int, port: int = 0) -> TCPStore:
@@ -27,6 +29,26 @@ def serve_store(host: str, timeout_ms: int, port: int = 0) -> TCPStore:
     )
 
 
+class Seal:
+    """Encrypts and authenticates values with AES-SIV. It is deterministic, which a store's ``compare_set`` needs."""
+
+    def __init__(self, secret: str, scope: str) -> None:
+        self._cipher = AESSIV(hmac.digest(secret.encode(), f"seal {scope}".encode(), "sha512"))
+
+    def close(self, name: str, value: str) -> bytes:
+        """Return ``value`` in a form that only a holder of the secret can read or produce, and only under ``name``."""
+        return self._cipher.encrypt(
+            b"=" + value.encode(), [name.encode()]
+        )  # OpenSSL refuses an empty message.
+
+    def open(self, name: str, sealed: bytes) -> bytes | None:
+        """Invert ``close``. Return None if ``sealed`` did not come from there."""
+        try:
+            return self._cipher.decrypt(sealed, [name.encode()])[1:]
+        except InvalidTag:
+            return None
+
+
 class SealedStore:
     """Keys in ``store`` whose names and values a client without ``token`` can neither read nor forge.
 
@@ -39,10 +61,10 @@ class SealedStore:
 
     def __init__(self, store: Store, token: str, scope: str) -> None:
         self._store: Any = store  # torch takes bytes, although its annotations do not say so.
-        self._secret = derive(token.encode(), f"store {scope}")
+        self._seal = Seal(token, scope)
 
     def set(self, key: str, value: str) -> None:
-        self._store.set(self._name(key), self._seal(key, value))
+        self._store.set(self._name(key), self._seal.close(key, value))
 
     def get(self, key: str) -> bytes:
         return self._unseal(key, self._store.get(self._name(key)))
@@ -56,17 +78,17 @@ class SealedStore:
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
         """As in torch, an empty ``expected`` stands for a missing key."""
-        before = self._seal(key, expected) if expected else b""
-        return self._unseal(key, self._store.compare_set(self._name(key), before, self._seal(key, desired)))
+        before = self._seal.close(key, expected) if expected else b""
+        return self._unseal(
+            key, self._store.compare_set(self._name(key), before, self._seal.close(key, desired))
+        )
 
     def _name(self, key: str) -> str:
-        return f"torchft_plus/{derive(self._secret, f'name {key}')[:16].hex()}"
-
-    def _seal(self, key: str, value: str) -> bytes:
-        return seal(derive(self._secret, f"value {key}"), value.encode())
+        # The first 16 bytes are the tag, which does not show the length.
+        return f"torchft_plus/{self._seal.close('name', key)[:16].hex()}"
 
     def _unseal(self, key: str, sealed: bytes) -> bytes:
-        if (value := unseal(derive(self._secret, f"value {key}"), sealed)) is None:
+        if (value := self._seal.open(key, sealed)) is None:
             raise CommunicatorError(
                 f"a process without the run's token has overwritten {key!r} in torch's store"
             )

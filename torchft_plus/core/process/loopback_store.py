@@ -1,4 +1,4 @@
-"""Keeps the group's store on loopback in a local run. Importing this module does not import torch.
+"""Keeps the group's store on loopback in a local run. Our ``sitecustomize`` also loads this file, so it imports no package.
 
 ``init_process_group`` makes rank 0 listen on all interfaces, whatever ``MASTER_ADDR`` is. But it shares a server that its
 process already has on that port, so one is started on a bound socket just before.
@@ -12,8 +12,6 @@ import sys
 from importlib.machinery import PathFinder
 from typing import Any
 
-from torchft_plus.core.process.after_import import AfterImport
-
 VARIABLE = "TORCHFT_PLUS_LOOPBACK_STORE"
 """Set for the ranks of a local run."""
 _MODULE = "torch.distributed.rendezvous"
@@ -21,18 +19,22 @@ _HOST = "127.0.0.1"
 
 
 def install() -> None:
-    """In a rank of a local run, patch torch now or when it is imported."""
+    """In a rank of a local run, patch torch now or when it is imported. This covers a command that replaces ``PYTHONPATH``."""
+    from torchft_plus.core.process.after_import import AfterImport
+
     if not os.environ.get(VARIABLE):
         return
     if _MODULE in sys.modules:
-        _patch()
+        patch(sys.modules[_MODULE])
     elif PathFinder in sys.meta_path:
-        # The hook of --patch-trainers also waits for this module, and must be asked first.
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), AfterImport(_MODULE, _patch))
+        # The hook of our sitecustomize also waits for this module, and must be asked first.
+        sys.meta_path.insert(
+            sys.meta_path.index(PathFinder), AfterImport(_MODULE, lambda: patch(sys.modules[_MODULE]))
+        )
 
 
-def _patch() -> None:
-    module: Any = sys.modules[_MODULE]
+def patch(module: Any) -> None:
+    """Patch ``torch.distributed.rendezvous``. Doing so twice is harmless."""
     if (stock := getattr(module, "_create_c10d_store", None)) is None:
         return
 

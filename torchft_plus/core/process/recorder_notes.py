@@ -34,6 +34,8 @@ class RecorderSettings:
     """Of the store that takes the notes of a rehearsal. 0 under ``verify``, whose ranks write files."""
     host: str = ""
     """Of that store. Empty in the stock job, whose own store it is."""
+    secret: str = field(default="", repr=False)
+    """Seals the notes in that store, which any client can read and write."""
 
     def text(self) -> str:
         """Return the value of ``VARIABLE``."""
@@ -44,7 +46,8 @@ class RecorderSettings:
         """Read ``VARIABLE``."""
         values = dict(parse_qsl(os.environ[VARIABLE]))
         host = values.pop("host", "")
-        return cls(host=host, **{name: int(value) for name, value in values.items()})
+        secret = values.pop("secret", "")
+        return cls(host=host, secret=secret, **{name: int(value) for name, value in values.items()})
 
 
 def first_seed() -> int | None:

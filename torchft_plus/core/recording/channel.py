@@ -6,11 +6,13 @@ import contextlib
 import functools
 import json
 import os
+import re
 from pathlib import Path
 from typing import Any
 
 from torch.distributed import TCPStore
 
+from torchft_plus.core.communicators.stores import Seal
 from torchft_plus.core.process.recorder_notes import NOTES, RecorderSettings
 from torchft_plus.core.process.verify_orders import VARIABLE
 
@@ -27,8 +29,15 @@ def send(recorder_settings: RecorderSettings, **note: object) -> None:
         )
     ) is not None:
         with contextlib.suppress(RuntimeError):
-            store.append(NOTES, line)
+            store.append(NOTES, Seal(recorder_settings.secret, NOTES).close(NOTES, line).hex() + "\n")
             store.check([NOTES])  # append() waits for no answer.
+
+
+def received(recorder_settings: RecorderSettings, stored: bytes) -> str:
+    """Return the lines that ``send`` has appended to a store's value, without any that lack the secret."""
+    seal = Seal(recorder_settings.secret, NOTES)
+    found = (bytes.fromhex(digits.decode()) for digits in re.findall(rb"(?:[0-9a-f]{2})+", stored))
+    return b"".join(seal.open(NOTES, sealed) or b"" for sealed in found).decode()
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Patches the trainer classes when, and if, this process imports them. Then runs the user's own ``sitecustomize``.
+"""Patches torch's store and the trainer classes when, and if, this process imports them. Then runs the user's ``sitecustomize``.
 
 Any Python that a rank starts imports this, also one without torchft_plus. So it needs only the standard library.
 """
@@ -16,6 +16,7 @@ _HF_TRAINER = "tools.autopatch.hf_trainer"
 _LIGHTNING_TRAINER = "tools.autopatch.lightning_trainer"
 _NESTED_TORCHRUN = "core.process.nested_torchrun"
 _NESTED_STORE = "core.process.nested_store"
+_RENDEZVOUS = "torch.distributed.rendezvous"
 _PATCHES = {
     "transformers.trainer": _HF_TRAINER,
     "transformers.training_args": "tools.autopatch.going_first",
@@ -25,7 +26,7 @@ _PATCHES = {
     "swift.trainers.arguments": "tools.autopatch.job_size",
     "axolotl.utils.trainer": "tools.autopatch.job_size",
     "torch.distributed.launcher.api": _NESTED_TORCHRUN,
-    "torch.distributed.rendezvous": _NESTED_STORE,
+    _RENDEZVOUS: _NESTED_STORE,
 }
 """For each module that ``--patch-trainers`` changes, the module of ``torchft_plus`` whose ``patch`` receives it."""
 _NEEDED = (_HF_TRAINER, _LIGHTNING_TRAINER, _NESTED_TORCHRUN)
@@ -45,7 +46,9 @@ _RECORDED = {
 }
 """Like ``_PATCHES``, for the modules that ``verify`` watches."""
 _RECORDER = os.environ.get("TORCHFT_PLUS_RECORDER", "")
-_WATCHED = {*_PATCHES, *(_RECORDED if _RECORDER else ())}
+_HAS_PATCHES = bool(os.environ.get("TORCHFT_PLUS_PATCHES"))
+"""Without it, as in a plain local run, only the store is kept on loopback."""
+_WATCHED = {_RENDEZVOUS, *(_PATCHES if _HAS_PATCHES else ()), *(_RECORDED if _RECORDER else ())}
 
 
 class _Finder:
@@ -84,13 +87,26 @@ def _patch_after(loader: Any, name: str) -> None:
 
 
 def _patch(module: ModuleType) -> None:
-    name = _PATCHES.get(module.__name__)
+    if module.__name__ == _RENDEZVOUS and os.environ.get("TORCHFT_PLUS_LOOPBACK_STORE"):
+        _keep_store_on_loopback(module)
+    name = _PATCHES.get(module.__name__) if _HAS_PATCHES else None
     is_stock = os.environ.get("TORCHFT_PLUS_STOCK_JOB")
     is_wanted = name in _FOR_PLAIN_TORCHRUN if is_stock else "patches_trainers=0" not in _RECORDER
     if name and is_wanted:
         _apply(name, module)
     if module.__name__ in _RECORDED and _RECORDER:
         _apply(_RECORDED[module.__name__], module)
+
+
+def _keep_store_on_loopback(module: ModuleType) -> None:
+    """Load that patch from its file. This Python may lack torchft_plus, and the script has not asked for it."""
+    from importlib.util import module_from_spec, spec_from_file_location
+
+    package = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+    spec: Any = spec_from_file_location("loopback_store", f"{package}/core/process/loopback_store.py")
+    patches = module_from_spec(spec)
+    spec.loader.exec_module(patches)
+    patches.patch(module)
 
 
 def _apply(name: str, module: ModuleType) -> None:

@@ -59,7 +59,9 @@ def run_torchrun(run: RunFile, variables: Mapping[str, str], log: Path, limit_s:
     launch = run.launch
     environment = {**os.environ, **launch.env, **variables}
     groups = stock_groups(run)
-    environment[_RANK_PATH] = patching_path(environment)["PYTHONPATH"]
+    patching = patching_path(environment)
+    environment[_RANK_PATH] = patching.pop("PYTHONPATH")
+    environment |= patching
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
     command += [f"--nproc-per-node={groups * launch.ranks_per_replica}"]
     if launch.shared_gpus:

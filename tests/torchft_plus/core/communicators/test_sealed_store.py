@@ -8,20 +8,22 @@ from run_security import OTHER_TOKEN, TOKEN
 from torch.distributed import HashStore, TCPStore
 
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.communicators.stores import SealedStore, serve_store
-from torchft_plus.core.process.sealing import seal, unseal
+from torchft_plus.core.communicators.stores import Seal, SealedStore, serve_store
 from torchft_plus.core.reduce.within_group import WithinGroup
 
 lists_keys = pytest.mark.skipif(not hasattr(HashStore, "list_keys"), reason="this torch cannot list keys")
 
 
-@pytest.mark.parametrize("value", [b"", b"\0\0", b"loss 0.25" * 50])
-def test_only_an_unchanged_value_with_its_own_key_is_unsealed(value):
-    sealed = seal(b"key", value)
-    assert unseal(b"key", sealed) == value
+@pytest.mark.parametrize("value", ["", "\0\0", "loss 0.25" * 5])
+def test_only_an_unchanged_value_with_its_own_secret_and_name_is_opened(value):
+    seal = Seal(TOKEN, "scope")
+    sealed = seal.close("name", value)
+    assert seal.open("name", sealed) == value.encode()
     flipped = [sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :] for at in range(len(sealed))]
-    for changed in [*flipped, sealed[:-1], sealed + b"\0", b"", value, seal(b"other", value)]:
-        assert unseal(b"key", changed) is None
+    cut_short = [sealed[:length] for length in range(len(sealed))]
+    foreign = [seal.close("other", value), Seal(OTHER_TOKEN, "scope").close("name", value), value.encode()]
+    for changed in [*flipped, *cut_short, sealed + b"\0", *foreign]:
+        assert seal.open("name", changed) is None
 
 
 @lists_keys

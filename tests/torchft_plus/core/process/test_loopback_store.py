@@ -8,6 +8,9 @@ import torch.distributed as dist
 from support import own_processes
 from support.ports import free_port
 
+from torchft_plus.core.config import RunFile
+from torchft_plus.core.config.run_file import NO_FILE
+from torchft_plus.core.launch.host.rank_environment import loopback_defaults
 from torchft_plus.core.process import loopback_store, nested_store
 
 
@@ -19,6 +22,7 @@ def test_each_store_of_a_rank_listens_on_loopback_until_it_is_dropped(monkeypatc
         monkeypatch.setenv(name, value)
     module = sys.modules["torch.distributed.rendezvous"]
     monkeypatch.setattr(module, "_create_c10d_store", module._create_c10d_store)  # It is restored afterwards.
+    loopback_store.patch(module)  # As our sitecustomize does.
     loopback_store.install()
     if patches_trainers:
         nested_store.patch(module)
@@ -33,3 +37,21 @@ def test_each_store_of_a_rank_listens_on_loopback_until_it_is_dropped(monkeypatc
         store.set("key", "")
         del store
         assert hosts() == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "is_private"),
+    [
+        ("--lighthouse.bind=", True),
+        ("--lighthouse.bind=[::1]:0", True),
+        ("--lighthouse.bind=[::]:0", False),
+        ("--fault_tolerance.lighthouse=[::1]:29510", True),
+        ("--fault_tolerance.lighthouse=http://localhost:29510", True),
+        ("--fault_tolerance.lighthouse=127.0.0.1:29510,10.0.0.1:29510", False),
+        ("--fault_tolerance.lighthouse=127.example.org:29510", False),
+        ("--fault_tolerance.lighthouse=file:/shared/address", False),
+    ],
+)
+def test_gloo_and_nccl_stay_on_loopback_if_the_lighthouse_does(flag, is_private):
+    run = RunFile.load(NO_FILE, ['--launch.command=["python", "train.py"]', flag])
+    assert list(loopback_defaults(run, {}).values()) == ["lo", "lo"] * is_private

@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +20,9 @@ from torchft_plus.core.launch.host.rank_environment import Place, rank_environme
 from torchft_plus.core.manager.injected import faults
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
 from torchft_plus.core.manager.protocol.proof_gate import RESERVATIONS
+from torchft_plus.core.process import recorder_notes
 from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE
+from torchft_plus.core.recording import channel
 from torchft_plus.tools.verify.rehearsal import one_job, session
 from torchft_plus.tools.verify.rehearsal.measurements import Span
 from torchft_plus.tools.verify.rehearsal.report import StockTiming, conclude
@@ -556,18 +559,37 @@ def test_a_rehearsal_leaves_the_saves_of_a_stopped_run_alone(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("bind", "host"),
+    ("backend", "bind", "host"),
     [
-        ("", "127.0.0.1"),
-        ("127.0.0.1:0", "127.0.0.1"),
-        ("127.0.0.2:0", "127.0.0.2"),
-        ("0.0.0.0:0", "127.0.0.1"),
+        ("local", "", "127.0.0.1"),
+        ("local", "127.0.0.1:0", "127.0.0.1"),
+        ("local", "127.0.0.2:0", "127.0.0.2"),
+        ("local", "0.0.0.0:0", "127.0.0.1"),
+        ("agents", "127.0.0.2:0", "127.0.0.2"),
     ],
 )
-def test_the_store_of_a_local_rehearsal_listens_only_where_its_ranks_look(bind, host, tmp_path, monkeypatch):
+def test_the_store_of_a_rehearsal_listens_only_where_its_ranks_look(
+    backend, bind, host, tmp_path, monkeypatch
+):
     monkeypatch.setattr(session, "supervise", lambda *_, **__: None)
-    run = RunFile.load(NO_FILE, ['--launch.command=["python", "train.py"]', f"--lighthouse.bind={bind}"])
+    flags = [f"--launch.backend={backend}", f"--lighthouse.bind={bind}"]
+    run = RunFile.load(NO_FILE, ['--launch.command=["python", "train.py"]', *flags])
     stock = session._StockJob(run, tmp_path)
     before = own_processes.listeners(os.getpid())
     stock.start({}, 60)
     assert own_processes.listeners(os.getpid()) - before == {("tcp", (host, stock._store.port))}
+
+
+def test_the_notes_in_a_rehearsals_store_need_its_secret(tmp_path, monkeypatch):
+    monkeypatch.setattr(session, "supervise", lambda *_, **__: None)
+    stock = session._StockJob(RunFile.load(NO_FILE, ['--launch.command=["python", "train.py"]']), tmp_path)
+    stock.start({}, 60)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv(recorder_notes.VARIABLE, stock._recorder_settings.text())
+    settings = recorder_notes.RecorderSettings.of_process()
+    channel.send(settings, loss=0.25)
+    assert b"loss" not in stock._store.get(recorder_notes.NOTES)
+    stock._store.append(recorder_notes.NOTES, b'\xff{"loss": 9}\n')
+    channel.send(replace(settings, secret=""), loss=9)
+    channel.send(settings, loss=0.5)
+    assert stock._take_notes() == [{"loss": 0.25}, {"loss": 0.5}]

@@ -398,7 +398,7 @@ LASTING_PATCHES = (
     ),
     Entry(
         "With `--patch-trainers` and under `verify`, an import hook applies the following patches when their"
-        " modules are imported.",
+        " modules are imported. In any local run, it keeps the group's store on loopback.",
         if_wrong="A Python that ignores `PYTHONPATH` trains without fault tolerance, and never joins the run.",
         files="tools/startup/sitecustomize.py",
         names=(Names("sys", has="meta_path"),),

@@ -144,6 +144,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         **sizes,
         # A version has its own copy of the run file, which an update replaces.
         **launch_file.variables(run.path, None if run.launch.copy_code else run.text),
+        **(_startup_path({**base, **run.launch.env}) if run.launch.is_local else {}),
         **(patching_path({**base, **run.launch.env}) if is_patched else {}),
         **run.settings_variables,
     }
@@ -161,7 +162,12 @@ def loopback_defaults(run: RunFile, environment: Mapping[str, str]) -> dict[str,
 
 
 def patching_path(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variable that makes a Python patch the frameworks that it imports."""
+    """Return the variables that make a Python patch the frameworks that it imports."""
+    return _startup_path(environment) | {"TORCHFT_PLUS_PATCHES": "1"}
+
+
+def _startup_path(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable that makes a Python import our ``sitecustomize``."""
     entries = (str(STARTUP_FOLDER), environment.get("PYTHONPATH"))
     return {"PYTHONPATH": os.pathsep.join(filter(None, entries))}
 

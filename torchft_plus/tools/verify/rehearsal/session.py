@@ -14,6 +14,7 @@ from rich.console import Console
 from torch.distributed import TCPStore
 
 from lighthouse.common import strict_paths
+from lighthouse.common.addresses import is_wildcard
 from lighthouse.common.deadlines import START_S
 from torchft_plus.core.communicators.stores import serve_store
 from torchft_plus.core.config import ConfigError, RunFile
@@ -24,6 +25,7 @@ from torchft_plus.core.launch.own_lighthouse.lighthouse_process import local_hos
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict, verdict_of
 from torchft_plus.core.process.recorder_notes import COMPARED_STEPS, NOTES, VARIABLE, RecorderSettings
+from torchft_plus.core.recording import channel
 from torchft_plus.tools.runs.check import check
 from torchft_plus.tools.runs.run import folder_of, supervise
 from torchft_plus.tools.verify.claims import LEFT_OUT, NO_STOCK_JOB
@@ -111,7 +113,9 @@ class _StockJob:
         log = self._folder / "console.log"
         try:
             self._store = _store_for(self._run)
-            self._recorder_settings = replace(self._recorder_settings, port=self._store.port)
+            self._recorder_settings = replace(
+                self._recorder_settings, port=self._store.port, secret=secrets.token_hex()
+            )
             stock = _as_one_job(self._run, self._folder, self._recorder_settings)
             self._folder.mkdir(mode=0o750, parents=True, exist_ok=True)
             with log.open("w", errors="replace") as file:
@@ -131,7 +135,10 @@ class _StockJob:
         self._has_all_steps = len(starts) > COMPARED_STEPS
         if starts and self._trace.steps:
             self._recorder_settings = replace(
-                self._recorder_settings, host=starts[0]["host"], last_step=max(self._trace.steps)
+                self._recorder_settings,
+                host=starts[0]["host"],
+                last_step=max(self._trace.steps),
+                secret=secrets.token_hex(),
             )
 
     def our_run(self) -> RunFile:
@@ -172,16 +179,19 @@ class _StockJob:
         return ""
 
     def _take_notes(self) -> list[dict[str, Any]]:
-        text = self._store.get(NOTES).decode() if self._store.check([NOTES]) else ""
+        stored = self._store.get(NOTES) if self._store.check([NOTES]) else b""
         self._store.delete_key(NOTES)
-        return read_notes(text)
+        return read_notes(channel.received(self._recorder_settings, stored))
 
 
 def _store_for(run: RunFile) -> TCPStore:
     """Serve a store where the ranks look for it: at the host of the stock job's Lighthouse. Raises OSError."""
-    if not run.launch.is_local:
+    bind = run.lighthouse.bind
+    if not run.launch.is_local and (
+        not bind or is_wildcard(bind)
+    ):  # That Lighthouse listens on all interfaces.
         return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    return serve_store(local_host(run.lighthouse.bind or "127.0.0.1:0"), round(1000 * START_S))
+    return serve_store(local_host(bind or "127.0.0.1:0"), round(1000 * START_S))
 
 
 def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings) -> RunFile:
