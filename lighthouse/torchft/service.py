@@ -34,6 +34,10 @@ from lighthouse.torchft.wire import answer_out, heartbeat_in, question_in
 SERVICE = "torchft.LighthouseService"
 HEARTBEAT_ANSWER = b""
 """A LighthouseHeartbeatResponse: it has no fields."""
+_TOO_LARGE = (
+    f"the members' descriptions have more than the {wire.MAX_MESSAGE_BYTES} bytes that a manager can receive: "
+    "use fewer ranks, or less data"
+)
 
 
 class TorchftJob(Job):
@@ -73,7 +77,10 @@ class TorchftJob(Job):
                     self._created = (quorum_id, time.time())
                 response = answer_out(quorum_id, participants, self._created[1])
                 for call in self._open(tickets):
-                    call.set_result(response)
+                    if len(response) <= wire.MAX_MESSAGE_BYTES:
+                        call.set_result(response)
+                    else:
+                        call.set_exception(CallRefused(_TOO_LARGE))
             case Refusal(ticket, reason):
                 for call in self._open((ticket,)):
                     call.set_exception(CallRefused(reason))

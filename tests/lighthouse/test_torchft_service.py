@@ -168,6 +168,13 @@ def test_members_of_a_newer_torchft_are_passed_on_whole(callers: list[Caller]) -
             assert describe(fetch_status(server.address())).count("  member ") == 2
 
 
+def test_a_quorum_that_is_too_large_to_send_is_refused_with_the_reason(callers: list[Caller]) -> None:
+    with LighthouseServer(LOOPBACK, min_replicas=5, insecure=True) as server:
+        unknown = field(9, bytes(MAX_MEMBER_BYTES - 100))
+        for call in [caller.ask(unknown=unknown) for caller in start(callers, server.address(), "abcde")]:
+            assert "use fewer ranks" in call.exception(DEADLINE_S).details()
+
+
 def test_a_killed_process_is_lost_before_its_heartbeats_are_missed(callers: list[Caller]) -> None:
     with LighthouseServer(
         LOOPBACK, expected_replicas=3, heartbeat_timeout_ms=LONG_LIMIT_MS, insecure=True
