@@ -27,11 +27,13 @@ _CREATES_STATE = "_init_optim_state"
 
 
 def is_creating_state() -> bool:
-    """Return whether torch is calling an optimizer only to create its state, and not to train."""
+    """Return whether an optimizer is being called only to create its state, and not to train."""
     frame: FrameType | None = sys._getframe()  # pyright: ignore[reportPrivateUsage]
-    while frame is not None and frame.f_code.co_name != _CREATES_STATE:
+    while frame is not None:
+        if frame.f_code.co_name == _CREATES_STATE or frame.f_code is create_state.__code__:
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False
 
 
 class CreatedState(StepObserver):
@@ -63,24 +65,28 @@ class CreatedState(StepObserver):
     def step_committed(self, outcome: StepOutcome, notes: Mapping[str, float]) -> None:
         self._undone.clear()
         for index in self._job.step.notes.offered(_OFFER):
-            create = partial(_create, self._job.state.optimizers()[index], self._trainable.get(index, ()))
+            create = partial(
+                create_state, self._job.state.optimizers()[index], self._trainable.get(index, ())
+            )
             self._job.parts.get(Stepper).record_or_change(create)
 
 
-@torch.no_grad()
-def _create(optimizer: Optimizer, trainable: Sequence[torch.Tensor]) -> None:
-    """Take torch's step for the ``trainable`` parameters. torch itself would refuse, because there are gradients."""
+def create_state(optimizer: Optimizer, trainable: Sequence[torch.Tensor]) -> None:
+    """Take torch's step for the ``trainable`` parameters. torch itself would not, if there are gradients or other state."""
     groups = optimizer.param_groups
     gradients = [(parameter, parameter.grad) for group in groups for parameter in group["params"]]
     rates = [(group, group["lr"]) for group in groups if "lr" in group]
     for parameter, _ in gradients:
         parameter.grad = None
     for parameter in trainable:
-        parameter.grad = torch.zeros_like(parameter)
+        parameter.grad = torch.zeros_like(parameter, dtype=getattr(parameter, "grad_dtype", None))
     for group, rate in rates:
         group["lr"] = torch.tensor(0.0) if isinstance(rate, torch.Tensor) else 0.0
-    optimizer.step()
-    for group, rate in rates:
-        group["lr"] = rate
-    for parameter, gradient in gradients:
-        parameter.grad = gradient
+    try:
+        with torch.no_grad():
+            optimizer.step()
+    finally:
+        for group, rate in rates:
+            group["lr"] = rate
+        for parameter, gradient in gradients:
+            parameter.grad = gradient

@@ -25,6 +25,7 @@ from torchft_plus.core.state.formats import check_version, versioned
 from torchft_plus.core.state.model.probing import following
 from torchft_plus.core.state.model.registry import register_source
 from torchft_plus.core.state.model.sources import StateDictSource
+from torchft_plus.scripting.checkpoints.created_state import is_creating_state
 from torchft_plus.scripting.checkpoints.script_checkpoints import Windows, checkpoints_of
 from torchft_plus.scripting.torchft_api.manager import Manager
 from torchft_plus.scripting.torchft_api.optim import Optimizer as FaultTolerantOptimizer
@@ -155,6 +156,7 @@ class DiLoCo:
             manager.script_state.declared.add_model(
                 module, "copied", zip(fragment.local, fragment.shared, strict=True)
             )
+            manager.script_state.originals |= zip(fragment.shared, fragment.local, strict=True)
         self._inner_optimizer = inner_optimizer
         self._parameters = [parameter for own in named for _, parameter in own]
         self._waits_for_callables = bool(manager.script_state.callables)
@@ -238,6 +240,8 @@ class DiLoCo:
 
     def _before_inner_step(self, *arguments: Any) -> None:
         del arguments
+        if is_creating_state():  # As in torch's get_state_dict. That is no step of the window.
+            return
         self._loop.exit_if_left()
         if self._open():
             for parameter in self._parameters:
@@ -255,6 +259,8 @@ class DiLoCo:
 
     def _after_inner_step(self, *arguments: Any) -> None:
         del arguments
+        if is_creating_state():
+            return
         self._inner_schedule.step_done()
         with self._outer_schedule.shared_options():
             outcome = self._loop.inner_step_done(self._scalars, tokens=self.step_tokens)

@@ -37,8 +37,9 @@ from torchft_plus.scripting.torchft_api.process_group.wrappers import ProcessGro
 from torchft_plus.scripting.watch.forward_changes import ForwardChanges
 from torchft_plus.scripting.watch.loop_checks import OutsideReductions, SameData
 from torchft_plus.scripting.watch.loss_collectives import LossCollectives
-from torchft_plus.scripting.watch.objects import LoadState, SaveState, ScriptState
+from torchft_plus.scripting.watch.objects import ScriptState
 from torchft_plus.scripting.watch.ranks import ScriptRanks
+from torchft_plus.scripting.watch.state_callables import LoadState, SaveState
 from torchft_plus.scripting.watch.training_loop import TrainingLoop
 from torchft_plus.scripting.watch.transient_buffers import TransientBuffers
 

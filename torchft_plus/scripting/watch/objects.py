@@ -6,8 +6,7 @@ import gc
 import itertools
 import logging
 import threading
-from collections.abc import Callable, Container, Sequence
-from typing import Any
+from collections.abc import Container, Sequence
 from weakref import WeakSet
 
 import torch
@@ -23,17 +22,15 @@ from torchft_plus.core.reduce.local_tensors import local_part
 from torchft_plus.core.state.joiner.fetch import FetchReport
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.core.state.model.probing import is_saved_directly
-from torchft_plus.core.state.model.registry import attributes_of, register_for_script
-from torchft_plus.core.state.model.side_effects import only_reading
+from torchft_plus.core.state.model.registry import attributes_of, register_for_script, register_source
 from torchft_plus.scripting.watch.schedulers import register_schedulers
+from torchft_plus.scripting.watch.state_callables import CallablesSource, LoadState, SaveState
 from torchft_plus.scripting.watch.stock_titan import require_checkpointer
 from torchft_plus.scripting.watch.tensor_inventory import Declarations
 from torchft_plus.scripting.watch.training_loop import WrappedModel
 
 logger = logging.getLogger(__name__)
 
-LoadState = Callable[[Any], None]
-SaveState = Callable[[], Any]
 _claimed_scalers: WeakSet[torch.amp.GradScaler] = WeakSet()
 
 
@@ -54,6 +51,8 @@ class ScriptState(StepObserver):
         self._schedulers: list[LRScheduler] = []
         self.callables: dict[str, tuple[LoadState, SaveState]] = {}
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
+        self.originals: dict[torch.Tensor, torch.Tensor] = {}
+        """The model's parameter for each copy that an optimizer steps in its place."""
         self._wrappers: list[torch.optim.Optimizer] = []
         self._models: list[tuple[nn.Module, list[str], bool]] = []
         self._names: set[str] = set()
@@ -148,19 +147,9 @@ class ScriptState(StepObserver):
                     state.register_optimizer(name, optimizer)
                     self._registered_optimizers.add(name)
         for key, (load, save) in self.callables.items():
-            if key in self._registered_callables:
-                continue
-            self._registered_callables.add(key)
-            # Between two syncs the model and the inner optimizers are each group's own.
-            state.register_state_dict(
-                key,
-                only_reading(save, self.optimizers.values, lambda: attributes_of(state).modules.roots),
-                load,
-                changes_in_forward=self._manager.windowed,
-                shared=not self._manager.windowed,
-                local=self._local_buffers,
-            )
-            state.sources[key].callables = (save, load)
+            if key not in self._registered_callables:
+                self._registered_callables.add(key)
+                self._register_callables(key, load, save)
         if self._manager.windowed:
             return
         self._register_models()
@@ -171,6 +160,20 @@ class ScriptState(StepObserver):
         held = {name: parameter for name, parameter in named if name in missing}
         if held:
             state.register_tensors(self.unused_name("parameters"), lambda: held, advanced_by_optimizer=True)
+
+    def _register_callables(self, key: str, load: LoadState, save: SaveState) -> None:
+        state = self._manager.state
+        source = CallablesSource(
+            key,
+            load,
+            save,
+            is_shared=not self._manager.windowed,
+            local=self._local_buffers,
+            wrapped=self.optimizers.values,
+            modules=lambda: attributes_of(state).modules.roots,
+            originals=self.originals,
+        )
+        register_source(state, source)
 
     def _register_models(self) -> None:
         state = self._manager.state

@@ -61,7 +61,9 @@ PRIVATE_NAMES = (
         names=(
             Names("torch.autograd", has="_unsafe_preserve_version_counter"),
             Names("torch.nn.modules.module:Module", uses="_buffers _non_persistent_buffers_set"),
-            Names("torch.optim.optimizer:Optimizer", uses="_optimizer_step_post_hooks"),
+            Names(
+                "torch.optim.optimizer:Optimizer", uses="_optimizer_step_pre_hooks _optimizer_step_post_hooks"
+            ),
             Names("torch.utils._pytree", has="tree_map_only"),
         ),
         checked_by=(Feature.MANAGER,),

@@ -29,6 +29,8 @@ COPIED_BYTES = 64 << 20
 """The most memory for copies of buffers. The largest are left out, which usually are constant tables or frozen weights."""
 WATCHED_READS = 16
 """The calls of a user's ``state_dict`` in which it must show that it writes to buffers."""
+PRE_HOOKS = "_optimizer_step_pre_hooks"
+POST_HOOKS = "_optimizer_step_post_hooks"
 
 
 # --- optimizers ---
@@ -42,10 +44,21 @@ def without_state(optimizer: Optimizer) -> list[torch.Tensor]:
 
 
 @contextmanager
+def no_hooks(optimizers: Iterable[Optimizer], table: str) -> Generator[None]:
+    """Suspend the optimizers' ``PRE_HOOKS`` or ``POST_HOOKS``, which may count steps or advance an average of the weights."""
+    with ExitStack() as stack:
+        for optimizer in optimizers:
+            hooks = vars(optimizer).get(table, {})
+            stack.callback(hooks.update, dict(hooks))
+            hooks.clear()
+        yield
+
+
+@contextmanager
 def no_new_state(optimizers: Iterable[Optimizer]) -> Generator[list[Optimizer]]:
     """Undo a step by which the block creates the state of parameters that had none.
 
-    That step runs no post-hooks, which may advance an average of the weights. Pre-hooks run, because they may create the state.
+    That step runs no post-hooks. Pre-hooks run, because they may create the state.
 
     Yields:
         A list, which after the block has the optimizers whose new state was removed.
@@ -53,7 +66,7 @@ def no_new_state(optimizers: Iterable[Optimizer]) -> Generator[list[Optimizer]]:
     grown: list[Optimizer] = []
     with ExitStack() as stack:
         for optimizer in optimizers:
-            if "_optimizer_step_post_hooks" in vars(optimizer) and (parameters := without_state(optimizer)):
+            if POST_HOOKS in vars(optimizer) and (parameters := without_state(optimizer)):
                 stack.enter_context(_kept_without_state(optimizer, parameters, grown))
         yield grown
 
@@ -64,14 +77,14 @@ def _kept_without_state(
 ) -> Generator[None]:
     options = [dict(group) for group in optimizer.param_groups]  # Some optimizers count their steps there.
     versions = _keeping_versions(parameters)
-    hooks = dict(optimizer._optimizer_step_post_hooks)
-    optimizer._optimizer_step_post_hooks.clear()
     steps: list[object] = []
     try:
-        with optimizer.register_step_post_hook(lambda stepped, *_: steps.append(stepped)):
+        with (
+            no_hooks([optimizer], POST_HOOKS),
+            optimizer.register_step_post_hook(lambda *_: steps.append(None)),
+        ):
             yield
     finally:
-        optimizer._optimizer_step_post_hooks.update(hooks)
         if steps:
             with versions:
                 removed = [optimizer.state.pop(parameter, None) for parameter in parameters]
@@ -219,21 +232,6 @@ class Reading:
             result = tree_map_only(torch.Tensor, partial(_copy_if_among, places), result)
             copies.put_back()
         return result
-
-
-def only_reading(
-    save: Callable[[], object],
-    optimizers: Callable[[], Iterable[Optimizer]],
-    modules: Callable[[], Iterable[nn.Module]],
-) -> Callable[[], object]:
-    """Wrap a user's ``save`` function, so that it leaves the state of the optimizers and the modules' buffers as they were."""
-    reading = Reading(modules)
-
-    def read() -> object:
-        with no_new_state(optimizers()):
-            return reading(save)
-
-    return read
 
 
 def _copy_if_among(places: Container[int], tensor: torch.Tensor) -> torch.Tensor:

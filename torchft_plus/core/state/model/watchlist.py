@@ -65,7 +65,8 @@ class RegisteredTensors:
     @property
     def has_callables(self) -> bool:
         """Whether any shared state was registered with ``register_state_dict``."""
-        return any(type(source) is StateDictSource and source.shared for source in self._sources.values())
+        shared = (source for source in self._sources.values() if source.shared)
+        return any(isinstance(source, StateDictSource) and source.callables for source in shared)
 
     def names(self) -> Sequence[tuple[str, Kind]]:
         """See ``Watchlist``."""
