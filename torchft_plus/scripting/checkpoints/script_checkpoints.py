@@ -165,7 +165,8 @@ class ScriptCheckpoints(StepObserver):
     def first_start(self) -> None:
         """Claim the folder that training resumes from. A job that takes no step, as an evaluation, never gets here."""
         if self._writable is not None and not self._saves_only_outside(self._writable):
-            self._job.peers.checkpoint_folders.append(self._writable.root)
+            location = self._writable.name if "://" in self._writable.name else self._writable.root
+            self._job.peers.checkpoint_folders.append(location)
             self._claims.before_training(self._writable, waits=not self._has_left_to_peers)
         # The script has shown its intent, even if that save is never due.
         for order in self._without_step.values():

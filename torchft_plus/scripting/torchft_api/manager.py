@@ -344,7 +344,8 @@ class Manager(NativeManager):
             folder: a path or an fsspec URL, where the checkpoints are kept as one safetensors file per rank.
             keep: how many checkpoints to keep. By default all are kept. Older ones are removed once the new one is complete.
                 Those that a run has discarded by going back are neither counted nor removed.
-            every_group: let every group that holds the state write, for local disks.
+            every_group: let every group that holds the state write, for local disks. If their paths differ, the groups need
+                the launcher or a job ID.
             strict: raise if the write fails.
             background: copy the state, and write it while training continues. If the last such write still runs, the
                 call waits for it first, so there is at most one copy. If that takes too long, a periodic save is
