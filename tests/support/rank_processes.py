@@ -21,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore
 from support import forks
 from torchft_plus.core.communicators.base import Communicator, CommunicatorSpec, Operation
 from torchft_plus.core.communicators.gloo import GlooBackend
+from torchft_plus.core.communicators.rendezvous import MeshRendezvous, StoreRendezvous
 
 # A rank imports the test module of its scenario.
 _PRELOAD = (*forks.PLAIN, "torch.distributed.tensor", "hypothesis.strategies", "pytest")
@@ -66,6 +67,14 @@ class Rank:
         if not self.pipe.poll(timeout_s):
             raise TimeoutError(f"rank {self.rank} heard nothing")
         return self.pipe.recv()
+
+
+def mesh_over(store: Any, rank: int) -> MeshRendezvous:
+    """Return a Manager's kind of rendezvous, for which ``store`` stands in for the leaders."""
+    shared = StoreRendezvous(store, rank)
+    mesh = MeshRendezvous(shared.put)
+    mesh.get = shared.get
+    return mesh
 
 
 def wait_ended(operations: Any, timeout_s: float = 30) -> None:

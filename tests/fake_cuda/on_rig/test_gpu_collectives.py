@@ -18,7 +18,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from fake_cuda.control import Fake, act_as_rocm, eventually
 from gpu_cluster import IMPATIENT_TORCH, WATCH_S
-from support.rank_processes import Rank, run_ranks, start_ranks
+from support.rank_processes import Rank, mesh_over, run_ranks, start_ranks
 from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import DeviceMesh
 
@@ -26,7 +26,6 @@ from torchft_plus import ProcessGroupNCCL
 from torchft_plus.core.communicators.backends import backend
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError
-from torchft_plus.core.communicators.rendezvous import StoreRendezvous
 
 
 def _groups(rank: Rank, timeout_s: float = 30) -> ProcessGroupNCCL:
@@ -192,7 +191,7 @@ def _short_watchdog(rank: Rank) -> list[int]:
     for timeout_ms in (40_000, 120_000, 120_001):
         store = rank.store(str(timeout_ms))
         nccl.create(
-            CommunicatorSpec(store, rank.rank, 2, 1, timeout_ms, rendezvous=StoreRendezvous(store, rank.rank))
+            CommunicatorSpec(store, rank.rank, 2, 1, timeout_ms, rendezvous=mesh_over(store, rank.rank))
         )
         counts.append(sum("at least 180 s" in one.getMessage() for one in log.buffer))
     return counts

@@ -20,6 +20,8 @@ from torchft_plus.core.communicators.rendezvous import Rendezvous, poll_interval
 
 logger = logging.getLogger(__name__)
 
+_CANCELLED_POLL_S = 0.1
+
 
 @contextlib.contextmanager
 def relayed(spec: CommunicatorSpec, own_keys: Sequence[str] = ()) -> Generator[None]:
@@ -60,13 +62,17 @@ class _Relay:
     def run(self) -> None:
         started_s = time.monotonic()
         try:
-            while not self.ended.wait(poll_interval_s(time.monotonic() - started_s)):
+            while not self.ended.wait(self._pause_s(time.monotonic() - started_s)):
                 self._send()
                 self._receive()
             self._send()  # This member may be connected before its peers are.
         except RuntimeError as error:
             logger.warning("the rendezvous of %s has failed: %s", self._spec.name, error)
             self._spec.cancelled.set()
+
+    def _pause_s(self, waited_s: float) -> float:
+        # A cancelled build cannot be interrupted, but it ends before its timeout if the peers' keys still arrive.
+        return _CANCELLED_POLL_S if self._spec.cancelled.is_set() else poll_interval_s(waited_s)
 
     def _send(self) -> None:
         store = self._store

@@ -37,9 +37,8 @@ class Seal:
 
     def close(self, name: str, value: str) -> bytes:
         """Return ``value`` in a form that only a holder of the secret can read or produce, and only under ``name``."""
-        return self._cipher.encrypt(
-            b"=" + value.encode(), [name.encode()]
-        )  # OpenSSL refuses an empty message.
+        # The first byte is there because OpenSSL refuses an empty message.
+        return self._cipher.encrypt(b"=" + value.encode(), [name.encode()])
 
     def open(self, name: str, sealed: bytes) -> bytes | None:
         """Invert ``close``. Return None if ``sealed`` did not come from there."""

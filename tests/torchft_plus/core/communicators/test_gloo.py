@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from support import offline
-from support.rank_processes import Rank, run_ranks, start_ranks, wait_ended
+from support.rank_processes import Rank, mesh_over, run_ranks, start_ranks, wait_ended
 from torch._C._distributed_c10d import HashStore, Store
 from torch.distributed import ReduceOp
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -24,7 +24,6 @@ from torchft_plus.core.communicators import backends, gloo, gloo_waits
 from torchft_plus.core.communicators.base import CommunicatorSpec
 from torchft_plus.core.communicators.errors import CommunicatorError, CommunicatorTimeout
 from torchft_plus.core.communicators.gloo import GlooBackend
-from torchft_plus.core.communicators.rendezvous import MeshRendezvous, StoreRendezvous
 
 
 def _sums(rank: Rank) -> list[float]:
@@ -219,9 +218,15 @@ def _threads_as_ranks(
     communicators: list[gloo.GlooCommunicator | None] = [None] * size
 
     def build(rank: int) -> None:
-        rendezvous = StoreRendezvous(store, rank) if managed else None
+        rendezvous = mesh_over(store, rank) if managed else None
         spec = CommunicatorSpec(
-            store, rank, size, 7, timeout_ms, build_timeout_ms=20_000, rendezvous=rendezvous
+            HashStore() if managed else store,
+            rank,
+            size,
+            7,
+            timeout_ms,
+            build_timeout_ms=20_000,
+            rendezvous=rendezvous,
         )
         communicators[rank] = backends.backend(backend).create(spec)  # type: ignore[assignment]
 
@@ -522,9 +527,7 @@ def test_a_tensor_that_gloo_cannot_reduce_is_rejected_and_the_communicator_stays
 
 def _renewed_deadline(rank: Rank) -> tuple[bool, bool, str] | None:
     """Rank 1 comes three timeouts late to the first operation, and never to the second."""
-    shared = StoreRendezvous(rank.store("mesh"), rank.rank)
-    mesh = MeshRendezvous(shared.put)
-    mesh.get = shared.get
+    mesh = mesh_over(rank.store("mesh"), rank.rank)
     communicator = rank.communicator(timeout_ms=1_000, build_timeout_ms=20_000, rendezvous=mesh)
     communicator.renewed_s = time.monotonic() + 3_600  # As if it were renewed all the time.
     before = communicator.progress()
