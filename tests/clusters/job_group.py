@@ -137,4 +137,6 @@ class JobGroup:
         named = self.machines if self._header["inter_connection"] else {}
         job = self._header["name"]
         lines = (f"{self._network.address(machine)} {name}-0.{job}\n" for name, machine in named.items())
-        self._hosts_file.write_text(Path("/etc/hosts").read_text() + "\n" + "".join(lines))
+        self._hosts_file.touch()
+        with self._hosts_file.open("r+") as file:  # It never shrinks, and must not be empty for a moment.
+            file.write(Path("/etc/hosts").read_text() + "\n" + "".join(lines))

@@ -23,7 +23,8 @@ from support import offline
 ENVIRONMENT = ROOT / ".venv-skypilot"
 _USER = "0123abcd"
 # SkyPilot puts no controller on SLURM, so its server also controls the managed jobs.
-_CONFIGURATION = "allowed_clouds: [slurm]\njobs: {controller: {consolidation_mode: true}}\n"
+# With its check of the network, the controller would wait for the internet instead of looking at the tasks.
+_CONFIGURATION = "allowed_clouds: [slurm]\njobs: {controller: {consolidation_mode: true}, status_check: {network_check: false}}\n"
 
 
 def _write(path: Path, text: str) -> None:

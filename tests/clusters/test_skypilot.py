@@ -214,7 +214,7 @@ def test_the_survivors_train_through_a_lost_group_a_lost_launcher_and_a_notice(n
 
 
 @netfs.needs_fuse
-@pytest.mark.turn(3)
+@pytest.mark.turn(1)
 def test_a_preemption_and_status_75_save_and_continue_but_a_stop_is_final(network, bucket, make_run):
     run = make_run(2, fault_tolerance="min_replica_size = 2\nbusy_timeout_ms = 60000", timeout_ms=30_000)
     job = on_bucket(run, network, bucket)
@@ -252,7 +252,7 @@ def test_a_preemption_and_status_75_save_and_continue_but_a_stop_is_final(networ
     assert all((job.home(name) / "uploaded").exists() for name in job.machines)
 
 
-@pytest.mark.turn(4)
+@pytest.mark.turn(2)
 def test_without_a_shared_folder_the_groups_save_for_the_next_launcher(network, make_run):
     run = make_run(1, '[[launch.workers]]\nname = "a"\ncommand = ["sleep", "600"]\nhosts = 1')
     job = JobGroup(run, render(run), network)

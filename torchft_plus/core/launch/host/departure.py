@@ -59,6 +59,11 @@ class Departure:
             self._is_orphaned = True
             self._begin(reason, now_s)
 
+    def on_other_launch(self, reason: str, now_s: float) -> None:
+        """Note that the launcher accepts the agent only once its ranks have left."""
+        self.on_outage(reason, now_s)
+        self._had_ranks_at_s = now_s  # They may be gone before the next ``poll``.
+
     def on_admission(self) -> None:
         """Note that a launcher has accepted the agent. An orphan then stays, because nothing may restart it."""
         self._is_orphaned = False

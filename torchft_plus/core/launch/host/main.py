@@ -164,6 +164,7 @@ class _Service:
         self._attempts = itertools.count()
         self._lines: deque[pb.EventLine] = deque(maxlen=KEPT_LINES)
         self._read_lines = 0
+        self._has_lines_of_other_launch = False
         self._sent_lines: int | None = None
         """The number of the next line to send on this stream. None until the launcher has reported which lines it has."""
         self._greeted = self._was_heard = False
@@ -296,6 +297,10 @@ class _Service:
             self._heard_s = now_s
         is_due = self._uplink is None and now_s - self._dialled_s >= REPORT_EVERY_S
         if is_due and is_ready and self._departure.may_connect(bool(self._agent.unkilled)):
+            if self._has_lines_of_other_launch:  # They would count in this launcher's verdict.
+                self._has_lines_of_other_launch = False
+                self._lines.clear()
+                self._read_lines = 0
             self._uplink = Uplink(self._launcher, next(self._attempts), self._security, self._wake)
             self._dialled_s = now_s
         if self._uplink is not None and self._uplink.route is not None and not self._greeted:
@@ -321,7 +326,8 @@ class _Service:
             if order.HasField("state"):
                 self._take_state(order.state)
             elif order.leave == OTHER_LAUNCH:
-                self._departure.on_outage(OTHER_LAUNCH, now_s)
+                self._departure.on_other_launch(OTHER_LAUNCH, now_s)
+                self._has_lines_of_other_launch = True
                 self._hang_up()
             elif order.HasField("leave"):
                 self._departure.on_dismissal(_STATUS_FOR.get(order.leave, LEFT), order.leave, now_s)
