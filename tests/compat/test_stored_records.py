@@ -42,6 +42,14 @@ def test_the_next_job_of_a_chain_finds_the_saves_of_the_last(tmp_path, release):
         assert OwnSaves(NAMED, "replica_1").newest(SAVES.get) == list(SAVES)
 
 
+@pytest.mark.parametrize("release", stored_since("0.5.0"))
+def test_the_list_beside_the_checkpoints_keeps_its_place_and_format(tmp_path, monkeypatch, release):
+    unpack(FIXTURES / release / "records.tar.xz", tmp_path)
+    os.renames("own-saves-7", "out/.torchft_plus/own-saves/fb3658dd9b84")
+    monkeypatch.setenv("TORCHFT_PLUS_RUN_ID", "7")
+    assert OwnSaves(NAMED, "replica_1", ["out"]).newest(SAVES.get) == list(SAVES)
+
+
 @pytest.mark.parametrize("release", stored_since("0.6.0"))
 def test_a_launch_knows_that_verify_has_found_a_difference(tmp_path, monkeypatch, release):
     parts = unpack(FIXTURES / release / "comparison.tar.xz", tmp_path)

@@ -296,9 +296,8 @@ class OwnSaves:
         try:
             names = [name for name in storage.names(root) if name.endswith(".json")]
         except PermissionError:
-            if (
-                folder in self._copies
-            ):  # The named checkpoint is somebody else's, so the run has no list there.
+            # The named checkpoint may be another user's, and the run then has no list beside it.
+            if folder in self._copies:
                 return []
             raise
         return [save for name in names for save in self._read(storage, f"{root}/{name}")]
