@@ -1,9 +1,13 @@
 """Which launches are one run, so that a rollback is not repeated."""
 
+import os
+from pathlib import Path
+
 import pytest
+from rich.console import Console
 
 from torchft_plus.core.launch import run_id
-from torchft_plus.tools.runs.run import load_for_launch
+from torchft_plus.tools.runs.run import load_for_launch, supervise, train
 
 SLURM = [{"SLURM_JOB_ID": "7"}, {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}, {"SLURM_JOB_ID": "8"}]
 SKYPILOT = [
@@ -47,3 +51,17 @@ def test_a_job_without_a_folder_for_state_starts(launch, tmp_path, caplog):
     (tmp_path / "state").touch()
     assert launch(SLURM[0]) == ""
     assert "set TORCHFT_PLUS_RUN_ID" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("conduct", "is_passed"), [(train, True), (supervise, False)], ids=["run", "trial"])
+def test_the_ranks_get_the_id_of_a_run_but_not_of_a_trial(tmp_path, monkeypatch, conduct, is_passed):
+    monkeypatch.chdir(tmp_path)
+    command = '["sh", "-c", "printenv TORCHFT_PLUS_RUN_ID > seen"]'
+    Path("run.toml").write_text(f"[launch]\nreplicas = 1\nzygote = false\ncommand = {command}\n")
+    conduct(
+        load_for_launch(Path("run.toml"), []),
+        {**os.environ, "TORCHFT_PLUS_RUN_ID": "given"},
+        Console(quiet=True),
+    )
+    assert Path("seen").read_text().strip() == ("given" if is_passed else "")
