@@ -95,6 +95,7 @@ spec:
     spec:
       serviceAccountName: my-run-launcher
       restartPolicy: Never
+      shareProcessNamespace: true              # As process 1, the script would ignore SIGTERM while it starts.
       terminationGracePeriodSeconds: 1950      # On SIGTERM, the groups save and the meshes are deleted.
       containers:
         - name: launcher

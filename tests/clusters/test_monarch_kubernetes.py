@@ -88,14 +88,14 @@ def test_torchtitan_under_monarch_ends_with_the_stock_jobs_weights_after_a_delet
     await_titans_return(run, 0, since)
     assert [pod.name for pod in example.workers(0)] == [deleted.name] * 2, "its successor was used"
     assert len(meshes) == 2
-    assert run.events("lighthouse", "left", since, replica_id="replica_0"), "the group had the time to leave"
+    assert run.events("replica_0.0", "left", since), "the group had the time to leave"
 
     since = stage("A node fails")
     [stuck] = example.workers(1)
     cluster.nodes.cut_power(stuck.node)
     await_titans_return(run, 1, since)
     assert (stuck.exists, len(meshes)) == (True, 3), "the group has not waited for its old pod to go"
-    assert len(run.events("launcher", "spawn", replica_id="replica_0")) == 2, "the survivor trained on"
+    assert not run.events("launcher", "spawn", since, replica_id="replica_0"), "the survivor trained on"
 
     constant_titan.hurry(run)
     cluster.until(lambda: example.exit_status() is not None, "the launcher's end", 900)

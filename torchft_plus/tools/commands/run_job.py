@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -76,31 +78,52 @@ def _train_in_tries(run: RunFile, environment: Mapping[str, str], console: Conso
     """Like ``train``, but launch again after status 75, because no scheduler restarts a Monarch script."""
     first = folder_of(for_launcher(run, environment))
     folders = [first, *(Path(f"{first}-try-{number}") for number in range(2, MAX_RETRIES + 2))]
-    adopted = None
-    if run.launch.cluster.adopt:  # An earlier script may have begun a later try.
-        while folders[1:] and strict_paths.exists(folders[1] / "events"):
-            del folders[0]
-        adopted = read_history(folders[0], skim=True).description
+    if not strict_paths.exists(first / "events") and strict_paths.exists(folders[1] / "events"):
+        raise ConfigError(f"{folders[1]} holds an earlier run: name another launch.folder, or remove it.")
+    variables = dict(environment)
+    own_id = ""
+    # A script that adopts the run skips the tries that have ended.
+    while run.launch.cluster.adopt and (history := read_history(folders[0], skim=True)).description:
+        own_id = history.description.text("run_id")
+        if history.over is None or history.over.integer("exit_code") != TRY_AGAIN or len(folders) == 1:
+            break
+        variables[CONTINUES_VARIABLE] = str(folders.pop(0))
     # With one id for all tries, what applies once to a run, such as load_step, is not repeated.
-    own_id = run_id.of_launch(run, environment) if adopted is None else adopted.text("run_id")
-    environment = {**environment, RUN_ID_VARIABLE: own_id}
+    variables[RUN_ID_VARIABLE] = own_id or run_id.of_launch(run, environment)
 
     def train_in(folder: Path) -> Verdict:
         launch = replace(run.launch, folder=escape(str(folder)))
-        return train(replace(run, launch=launch), environment, console)
+        return train(replace(run, launch=launch), variables, console)
 
-    verdict = train_in(folders[0])
-    for folder in folders[1:]:
-        if verdict.exit_code != TRY_AGAIN:
-            break
-        console.print(Text(f"\nThe run is tried again, in {folder}."), soft_wrap=True)
-        environment[CONTINUES_VARIABLE] = str(verdict.folder)
-        try:
-            verdict = train_in(folder)
-        except ConfigError as error:
-            console.print(Text(f"That try cannot start: {error}"), soft_wrap=True)
-            break
+    with _noting_stop_signals() as has_stop_signal:
+        verdict = train_in(folders[0])
+        for folder in folders[1:]:
+            if verdict.exit_code != TRY_AGAIN or has_stop_signal():
+                break
+            console.print(Text(f"\nThe run is tried again, in {folder}."), soft_wrap=True)
+            variables[CONTINUES_VARIABLE] = str(verdict.folder)
+            try:
+                verdict = train_in(folder)
+            except ConfigError as error:
+                console.print(Text(f"That try cannot start: {error}"), soft_wrap=True)
+                break
     return verdict
+
+
+@contextlib.contextmanager
+def _noting_stop_signals() -> Generator[Callable[[], bool]]:
+    """Yield a function that tells whether a signal has asked for a stop, whichever handler has taken it.
+
+    A launch ignores one that arrives after its verdict, while it ends its jobs.
+    """
+    stops = {signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
+    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    with open(reader, "rb", buffering=0) as numbers, open(writer, "wb"):
+        previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        try:
+            yield lambda: not stops.isdisjoint(numbers.read() or b"")
+        finally:
+            signal.set_wakeup_fd(previous)
 
 
 def _is_words(value: Sequence[object] | None) -> bool:

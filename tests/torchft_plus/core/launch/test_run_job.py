@@ -114,12 +114,39 @@ def test_status_75_leads_to_another_try_of_the_same_run_under_monarch(monkeypatc
     assert tries_of(monkeypatch, [0])[1][0][1] != ids[0], "another call is another run"
 
 
-def test_a_script_adopts_the_latest_try(monkeypatch):
-    assert tries_of(monkeypatch, [0], "--launch.adopt=true")[1][0][0] == "a"
-    for name in ("a", "a-try-2"):
-        Path(name, "events").mkdir(parents=True)
-    _, tries = tries_of(monkeypatch, [75, 0], "--launch.adopt=true")
-    assert [folder for folder, _ in tries] == ["a-try-2", "a-try-3"]
+def test_no_try_follows_a_signal_that_came_after_the_verdict(monkeypatch):
+    def results():
+        previous = signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.raise_signal(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, previous)
+        yield from (75, 0)
+
+    code, tries = tries_of(monkeypatch, results())
+    assert (code, len(tries), signal.set_wakeup_fd(-1)) == (75, 1, -1)
+
+
+def write_try(name, exit_code=None):
+    Path(name, "events").mkdir(parents=True)
+    events = [{"kind": "run", "run_id": "first"}]
+    if exit_code is not None:
+        events.append({"kind": "over", "exit_code": exit_code})
+    lines = (json.dumps({"time": number, **event}) + "\n" for number, event in enumerate(events))
+    Path(name, "events/launcher.jsonl").write_text("".join(lines))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "folder"), [([None], "a"), ([1, 75], "a"), ([75], "a-try-2"), ([75, None], "a-try-2")]
+)
+def test_a_script_adopts_the_try_that_follows_those_with_status_75(monkeypatch, earlier, folder):
+    for name, exit_code in zip(("a", "a-try-2"), earlier, strict=False):
+        write_try(name, exit_code)
+    assert tries_of(monkeypatch, [0], "--launch.adopt=true")[1] == [(folder, "first")]
+
+
+def test_the_later_try_of_an_earlier_run_is_refused_at_the_start(monkeypatch):
+    write_try("a-try-2", 0)
+    with pytest.raises(ConfigError, match="a-try-2 holds an earlier run"):
+        tries_of(monkeypatch, [75, 0])
 
 
 def test_another_thread_is_refused():

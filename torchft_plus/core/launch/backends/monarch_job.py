@@ -72,6 +72,8 @@ class Submission:
         self._status = HostStatus(HostPhase.QUEUED, f"{self._subject} waits for its hosts")
         self._is_applied = False
         self._is_over = threading.Event()
+        self._submitting = threading.Lock()
+        """Held while the thread applies the job, and ends it again if it is no longer wanted."""
         self._lock = threading.Lock()
         self._is_in_doubt = threading.Event()
         self._thread = threading.Thread(target=self._serve, name=f"job of {hosts[0]}", daemon=True)
@@ -112,6 +114,11 @@ class Submission:
         if self._status.phase is HostPhase.STARTING and self._thread.is_alive():
             self._thread.join(2 * POLL_S)
 
+    def await_submission(self) -> None:
+        """After ``retire``, wait for a submission that is under way. Its job would stay if the script exited meanwhile."""
+        with self._submitting:
+            pass
+
     def end(self) -> None:
         """After ``retire``, end the job. Raises ConfigError if that must be tried again."""
         with self._lock:
@@ -128,6 +135,9 @@ class Submission:
             raise ConfigError(f"the job of {self.hosts[0]} could not be ended: {brief(error)}.") from error
         self._context.guard.remove(self._number)
 
+    def _create(self) -> None:
+        self.job.apply()
+
     def _kill(self) -> None:
         self.job.kill()
 
@@ -138,7 +148,7 @@ class Submission:
     def _apply(self) -> bool:
         """Submit the job. Return whether it exists and is still wanted."""
         try:
-            self.job.apply()
+            self._create()
         except Exception as error:  # noqa: BLE001 - Monarch's errors have no common class.
             self._is_applied = self._may_exist_after(error)
             self.fail(f"{self._subject} was refused: {brief(error)}")
@@ -152,11 +162,12 @@ class Submission:
             return not self._is_over.is_set()
 
     def _serve(self) -> None:
-        if not self._apply():
-            with contextlib.suppress(ConfigError):
-                self.end()
-        else:
-            self._watch_job()
+        with self._submitting:
+            if self._is_over.is_set() or not self._apply():
+                with contextlib.suppress(ConfigError):
+                    self.end()
+                return
+        self._watch_job()
 
     def _attach(self) -> bool:
         """Connect to the workers, and return whether that has worked."""

@@ -211,3 +211,5 @@ def _end_all(submissions: Sequence[Submission]) -> None:
             submission.end()
         except ConfigError as error:
             logger.warning("A job of the run may be left, so end it yourself: %s", error)
+    for submission in submissions:
+        submission.await_submission()

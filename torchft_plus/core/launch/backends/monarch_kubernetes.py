@@ -6,10 +6,11 @@ import contextlib
 import importlib
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from lighthouse.common.background_calls import ends_within, start_reading
 from torchft_plus.core.launch.backends.monarch_agents import POLL_S, brief, logger
 from torchft_plus.core.launch.backends.monarch_client import ClientAgents
 from torchft_plus.core.launch.backends.monarch_job import JobContext, Submission
@@ -21,7 +22,9 @@ _WATCH_S = 15
 """The longest time between two listings of a mesh's pods."""
 _CALL_S = 2 * _WATCH_S
 """The wait for the API server's answer to a listing or a watch."""
-_AFTER_ERROR_S = 5.0
+_WRITE_S = 70.0
+"""The wait for the creation or deletion of a mesh. By then the API server has given the request up."""
+_POLL_AFTER_ERROR_S = 5.0
 _LONGEST_NAME = 52
 """Of a StatefulSet, whose pods get a label with its name and a hash."""
 
@@ -60,11 +63,11 @@ class KubernetesSubmission(Submission):
         has_not_called = isinstance(error, RuntimeError | ValueError)
         return not (has_not_called or 400 <= _http_status(error) < 500)
 
+    def _create(self) -> None:
+        _write(self.job.apply)
+
     def _kill(self) -> None:
-        if self.job.active:
-            self.job.kill()
-        else:
-            self.job._kill()
+        _write(self.job.kill if self.job.active else self.job._kill)
 
     def _watch_job(self) -> None:
         try:
@@ -90,7 +93,7 @@ class KubernetesSubmission(Submission):
                         self._name,
                         brief(error),
                     )
-            self._is_over.wait(_AFTER_ERROR_S if errors else POLL_S)
+            self._is_over.wait(_POLL_AFTER_ERROR_S if errors else POLL_S)
 
     def _follow(self, client: Any, agents: ClientAgents) -> None:
         """List the pods, and wait until they may have changed."""
@@ -133,6 +136,13 @@ class KubernetesSubmission(Submission):
         except self._kubernetes.client.ApiException as error:
             return error.status == 404
         return False
+
+
+def _write(call: Callable[[], None]) -> None:
+    """Make one of Monarch's calls to the API server, which have no time limit of their own."""
+    if not ends_within(calling := start_reading(call), _WRITE_S):
+        raise TimeoutError("the API server does not answer")
+    calling.result()
 
 
 def _http_status(error: Exception) -> int:

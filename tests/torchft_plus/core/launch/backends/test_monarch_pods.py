@@ -1,12 +1,13 @@
 """What the pods of a ``KubernetesJob`` mean for its hosts, and how its submission meets the API server's errors."""
 
 import sys
+import threading
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
 
-from torchft_plus.core.launch.backends import monarch_kubernetes
+from torchft_plus.core.launch.backends import monarch_job, monarch_kubernetes
 from torchft_plus.core.launch.backends.monarch_kubernetes import KubernetesSubmission
 from torchft_plus.core.launch.backends.monarch_pods import MeshPods, read_worker_pod
 from torchft_plus.core.launch.policy.host_status import Cause, HostPhase
@@ -100,7 +101,7 @@ def kubernetes(monkeypatch):
     monkeypatch.setitem(sys.modules, "kubernetes", package)
     monkeypatch.setattr(monarch_kubernetes, "ClientAgents", MagicMock())
     monkeypatch.setattr(monarch_kubernetes, "POLL_S", 0)
-    monkeypatch.setattr(monarch_kubernetes, "_AFTER_ERROR_S", 0)
+    monkeypatch.setattr(monarch_kubernetes, "_POLL_AFTER_ERROR_S", 0)
     return package
 
 
@@ -152,3 +153,26 @@ def test_a_mesh_is_deleted_if_only_the_answer_to_its_creation_may_have_been_lost
     submission._serve()
     assert submission.statuses({})["h"].phase is HostPhase.GONE
     assert submission.job._kill.call_count == deletions
+
+
+def test_a_creation_that_hangs_fails_the_job_and_deletes_its_mesh(kubernetes, monkeypatch):
+    monkeypatch.setattr(monarch_kubernetes, "_WRITE_S", 0.1)
+    answered = threading.Event()
+    submission = submission_of()
+    submission.job.apply = answered.wait
+    submission.job._kill = answered.set
+    submission._serve()
+    assert "does not answer" in submission.statuses({})["h"].reason
+    assert answered.wait(60)
+
+
+def test_a_mesh_whose_creation_is_under_way_at_the_end_is_deleted(kubernetes, monkeypatch):
+    monkeypatch.setattr(monarch_job, "pickled", lambda _: b"")
+    submission = submission_of()
+    has_begun = threading.Event()
+    submission.job.apply = lambda: (has_begun.set(), submission._is_over.wait(60))
+    submission.submit()
+    has_begun.wait(60)
+    submission.retire()
+    submission.await_submission()
+    assert submission.job._kill.call_count == 1
