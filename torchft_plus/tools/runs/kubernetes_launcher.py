@@ -16,12 +16,13 @@ from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
 from torchft_plus.core.launch.verdict import Verdict
 from torchft_plus.core.process.own_saves import RUN_ID_VARIABLE
 from torchft_plus.core.process.patching import with_variables
-from torchft_plus.tools.commands.batch.decisions import MAX_RETRIES
 from torchft_plus.tools.runs.run import RunEnded
 
 logger = logging.getLogger(__name__)
 
 _FOLDER = "--launch.folder="
+_MAX_RETRIES = 5
+"""How often a run is launched again after status 75."""
 
 
 def launch(
@@ -58,18 +59,18 @@ def _conduct(
     uid = run.uid()
     first = (given[-1] if given else f"outputs/{RUN_UID}").replace(RUN_UID, uid)
     variables = {RUN_ID_VARIABLE: uid}
-    for number in range(1, MAX_RETRIES + 2):
+    for number in range(1, _MAX_RETRIES + 2):
         folder = first if number == 1 else f"{first}-try-{number}"
         adopts = os.path.exists(Path(folder, "events"))
         if number > 1 and not adopts:
-            logger.warning("The run starts again on new pods (retry %d of %d).", number - 1, MAX_RETRIES)
+            logger.warning("The run starts again on new pods (retry %d of %d).", number - 1, _MAX_RETRIES)
             run.replace_hosts()
         with with_variables(variables):
-            status = _try(run, [*others, _FOLDER + folder], conduct, adopts, is_last=number > MAX_RETRIES)
+            status = _try(run, [*others, _FOLDER + folder], conduct, adopts, is_last=number > _MAX_RETRIES)
         if status != TRY_AGAIN:
             return status
         variables[CONTINUES_VARIABLE] = folder
-    logger.error("%d launches have ended with status %d, so the run ends.", MAX_RETRIES + 1, TRY_AGAIN)
+    logger.error("%d launches have ended with status %d, so the run ends.", _MAX_RETRIES + 1, TRY_AGAIN)
     run.end()
     return TRY_AGAIN
 
