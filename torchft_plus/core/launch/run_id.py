@@ -44,8 +44,8 @@ def of_launch(run: RunFile, environment: Mapping[str, str]) -> str:
 def _within_job(job: str, run: RunFile, environment: Mapping[str, str]) -> str:
     """Return the id of a launch in the user's own job script, or in an interactive allocation.
 
-    One job may launch the same command several times, in a sweep or by hand. So the n-th launch of a command continues the
-    n-th of the job's earlier attempts.
+    One job may launch the same command several times, in a sweep or by hand. A restart may skip some of those launches, so
+    each is then a new run: repeating a rollback costs time, but continuing another run gives a wrong model.
     """
     arguments = [
         (table, *rest) for table, *rest in parse_overrides(run.trainer_arguments) if table != "launch"
@@ -56,6 +56,7 @@ def _within_job(job: str, run: RunFile, environment: Mapping[str, str]) -> str:
     attempt = digest(json.dumps([environment.get(name) for name in _ATTEMPT_VARIABLES]))
     counter = state_folder() / "launches" / f"{command}-{attempt}"
     counter.parent.mkdir(parents=True, exist_ok=True)
-    with counter.open("ab", buffering=0) as file:
+    with counter.open("ab") as file:
         file.write(b"\n")
-        return f"{command}-{file.tell()}"
+    is_repeated = any(one.stat().st_size > 1 for one in counter.parent.glob(f"{command}-*"))
+    return uuid.uuid4().hex if is_repeated else command

@@ -26,10 +26,15 @@ def launch(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("jobs", [SLURM, SKYPILOT], ids=["slurm", "skypilot"])
-def test_a_restarted_job_continues_each_of_its_launches(launch, jobs):
-    first, restarted, other = ([launch(job), launch(job)] for job in jobs)
-    assert first == restarted
-    assert len({*first, *other}) == 4
+def test_a_restarted_job_continues_its_launch(launch, jobs):
+    first, restarted, other = map(launch, jobs)
+    assert first == restarted != other
+
+
+@pytest.mark.parametrize("jobs", [SLURM, SKYPILOT], ids=["slurm", "skypilot"])
+def test_a_restarted_sweep_that_skips_its_finished_run_does_not_continue_that_one(launch, jobs):
+    finished, interrupted, restarted = launch(jobs[0]), launch(jobs[0]), launch(jobs[1])
+    assert finished not in (interrupted, restarted)
 
 
 def test_a_restart_may_skip_a_command_and_take_another_run_folder(launch):
