@@ -131,9 +131,9 @@ def test_sky_jobs_launch_recovers_a_lost_task_while_the_other_group_trains(make_
         run.until(is_recovered, "SkyPilot to recover the task", 1200)
         run.await_life("replica_1", since)
         assert run.life("replica_0")["life"] == 1
-        run.launcher = None  # It ends long after the run.
-        assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
+        run.order_end()
         assert sky.wait(600) == 0
+        assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
 
 
 @pytest.mark.turn(1)
@@ -149,8 +149,9 @@ def test_sky_launch_trains_a_single_task_and_restarts_a_killed_agent(make_run, t
         assert len({run.events(f"{name}.0", "start")[0]["hosts"][0] for name in run.names}) == 2
         [agent] = run.events("launcher", "host", host="host-1-0", state="up")
         run.await_life("replica_1", kill([agent["pid"]]))
-        assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
+        run.order_end()
         assert sky.wait(600) == 0
+        assert [failure["healed"] for failure in run.finish()["failures"]] == [True]
         shell.do("sky logs demo 1")  # It fails if the job has failed.
         shell.do("sky down -y demo")
         run.until(lambda: not skypilot.ask("squeue", "--noheader"), "the nodes to be released")
