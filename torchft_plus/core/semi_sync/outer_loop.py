@@ -208,6 +208,7 @@ class OuterLoop:
         scalars: Callable[[], Mapping[str, float]] | None = None,
         positions: Mapping[str, int] | None = None,
         tokens: float = 1.0,
+        has_trained: bool = True,
     ) -> StepOutcome | None:
         """Count a step of the inner optimizer, and synchronise if a sync is due.
 
@@ -216,6 +217,8 @@ class OuterLoop:
             positions: this group's current data positions.
             tokens: tokens of this inner step, equal on all ranks of the group. They are its weight if windows end by
                 time.
+            has_trained: False if the step's gradient was dropped. The step then advances the window, but adds nothing to
+                this group's weight.
 
         Returns:
             The outcome of the sync, or None if there was none. After a refused sync, this group has loaded the other
@@ -227,8 +230,9 @@ class OuterLoop:
         for fragment in self._fragments:
             fragment.is_global = False
         self._inner_steps += 1
-        self._since_set = [steps + 1 for steps in self._since_set]
-        self._tokens_since_set = [before + tokens for before in self._tokens_since_set]
+        if has_trained:
+            self._since_set = [steps + 1 for steps in self._since_set]
+            self._tokens_since_set = [before + tokens for before in self._tokens_since_set]
         if not self._launched:
             ends_early = self._ends_early()
             if not ends_early and self._inner_steps < self._schedule.launch_after:

@@ -164,6 +164,8 @@ class DiLoCo:
         self.step_tokens = 1.0
         """Tokens per inner step. Must be equal on all ranks of the group, and may be set before each inner step."""
         self._loaded = self._opened = False
+        self._dropped_gradient = False
+        """Whether the running inner step has lost its gradient, because the group joined the run in it."""
         self._saved_optimizer = SavedOptimizer("torchft_plus_inner_optimizer", inner_optimizer)
         register_source(manager.state, self._saved_optimizer)
         self._script_saves = ScriptSaves(manager, self._loop)
@@ -174,7 +176,8 @@ class DiLoCo:
         """Initialise the global copy from the model, and join the run. Blocks like the first ``start_quorum``.
 
         If the Manager has callables for user state, joining is deferred to the first inner step, because the callables
-        may refer to the object that this method returns.
+        may refer to the object that this method returns. A group that then receives other weights drops that step's
+        gradient, so it has not trained that window in full.
         """
         keep_loaded_step(self._manager)
         if not self._loaded:
@@ -243,7 +246,8 @@ class DiLoCo:
         if is_creating_state():  # As in torch's get_state_dict. That is no step of the window.
             return
         self._loop.exit_if_left()
-        if self._open():
+        self._dropped_gradient = self._open()
+        if self._dropped_gradient:
             for parameter in self._parameters:
                 parameter.grad = None  # computed for the parameters that were just replaced
         # The search is slow, so it is repeated only once, when torch shows that the script has made a scheduler.
@@ -263,7 +267,9 @@ class DiLoCo:
             return
         self._inner_schedule.step_done()
         with self._outer_schedule.shared_options():
-            outcome = self._loop.inner_step_done(self._scalars, tokens=self.step_tokens)
+            outcome = self._loop.inner_step_done(
+                self._scalars, tokens=self.step_tokens, has_trained=not self._dropped_gradient
+            )
         if outcome is not None and self._loop.joined:
             self._continue_schedules(in_step=True)
         if self._loop.dropped_progress:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext
@@ -319,6 +320,47 @@ def test_a_group_without_time_leaves_within_its_window_with_the_global_model(mak
         while True:
             descend(inner, model.weight)
     assert (model.weight.item(), manager.current_step()) == (10.0, 0)
+
+
+@pytest.mark.parametrize(
+    ("second_weight", "sync_seconds", "fall"),
+    [
+        pytest.param(10.0, None, (2 + 8) / 2, id="equal weights"),
+        pytest.param(20.0, None, 2, id="not a full window"),
+        pytest.param(20.0, 600, (2 * 2 + 1 * 4) / 3, id="weighted by tokens"),
+    ],
+)
+def test_an_inner_step_whose_gradient_is_dropped_does_not_count(second_weight, sync_seconds, fall):
+    """With callables, the groups join in their first inner step. If the second gets other weights, it falls by 4 instead of 8."""
+
+    def run(name, weight, rate):
+        manager = Manager(
+            ProcessGroupGloo(), lighthouse_addr=lighthouse.address(), replica_id=name, rank=0, world_size=1
+        )
+        model = Scalar(weight)
+        inner, grace_s = sgd(model, rate), 60 if sync_seconds else 0
+        manager.set_state_dict_fns(model.load_state_dict, model.state_dict)
+        try:
+            with DiLoCo(
+                manager,
+                [model],
+                inner,
+                sgd(model, 1.0),
+                2,
+                sync_seconds=sync_seconds,
+                sync_grace_seconds=grace_s,
+            ):
+                descend(inner, model.weight)
+                started.wait(60)
+                descend(inner, model.weight)
+        finally:
+            manager.shutdown()
+        return model.weight.item()
+
+    started = threading.Barrier(2)
+    with LighthouseServer("127.0.0.1:0", 2) as lighthouse, ThreadPoolExecutor() as pool:
+        runs = [pool.submit(run, "a", 10.0, 1.0), pool.submit(run, "b", second_weight, 4.0)]
+        assert [one.result(90) for one in runs] == [pytest.approx(10 - fall)] * 2
 
 
 def test_a_save_within_a_window_has_the_global_model_and_keeps_the_local_one(make_manager, tmp_path):

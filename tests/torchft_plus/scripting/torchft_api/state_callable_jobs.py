@@ -106,20 +106,33 @@ def weights(model):
 
 
 def plain_weights(script, steps):
-    """Train without a Manager, callables or a second group."""
-    model, shared = net(), net()
-    optimizers, outer = optimizers_of(script, model), outer_of(shared)
+    """Train without a Manager or callables."""
+    if script.layout == "diloco":
+        return plain_diloco_weights(script, steps)
+    model = net()
+    optimizers = optimizers_of(script, model)
     for step in range(steps):
-        for _ in range(WINDOW - 1 if script.layout == "diloco" else 1):
-            model.zero_grad()
-            loss_of(model, step).backward()
-            update(script, model, optimizers, step >= steps - 2)
-        if script.layout == "diloco":
-            for copy, local in zip(shared.parameters(), model.parameters(), strict=True):
-                copy.grad = (copy - local).detach()
-            outer.step()
-            model.load_state_dict(shared.state_dict())
+        model.zero_grad()
+        loss_of(model, step).backward()
+        update(script, model, optimizers, step >= steps - 2)
     return weights(model)
+
+
+def plain_diloco_weights(script, syncs):
+    """The second group joins in its first inner step, whose gradient is for other weights. So its first window does not count."""
+    shared, models = net(), [net(), net()]
+    outer, inner = outer_of(shared), [optimizers_of(script, model) for model in models]
+    for sync in range(syncs):
+        for model, optimizers, steps in zip(models, inner, [WINDOW, WINDOW - (sync == 0)], strict=True):
+            model.load_state_dict(shared.state_dict())
+            for _ in range(steps):
+                loss_of(model, sync).backward()
+                update(script, model, optimizers, is_last=False)
+        for name, copy in shared.named_parameters():
+            changes = [(copy - model.get_parameter(name)).detach() for model in models[: 2 if sync else 1]]
+            copy.grad = sum(changes) / len(changes)
+        outer.step()
+    return weights(shared)
 
 
 def train(script, manager, group, store):
@@ -139,15 +152,13 @@ def train(script, manager, group, store):
     inner[0].register_step_post_hook(lambda *_: hooked.append(None))
     last, updates = None, 0
     is_diloco = script.layout == "diloco"
-    with DiLoCo(manager, [model], inner[0], outer, WINDOW) if is_diloco else nullcontext() as diloco:
+    with DiLoCo(manager, [model], inner[0], outer, WINDOW) if is_diloco else nullcontext():
         while manager.current_step() != last:
             if not is_diloco:
                 manager.start_quorum()
             step = manager.current_step()
             model.zero_grad()
-            # A group that joins under DiLoCo drops its first gradient, so no window's first step has one.
-            if not is_diloco or diloco.inner_steps:
-                loss_of(wrapped, step).backward()
+            loss_of(wrapped, step).backward()
             if is_wrapped or is_diloco or manager.should_commit():
                 update(script, model, optimizers, last is not None and step >= last - 2)
                 updates += 1
