@@ -11,12 +11,14 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from torchft_plus.core.process.after_import import AfterImport
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.state.errors import StateError
 from torchft_plus.core.state.model.side_effects import (
@@ -34,6 +36,7 @@ from torchft_plus.scripting.checkpoints.created_state import create_state
 LoadState = Callable[[Any], None]
 SaveState = Callable[[], Any]
 _MISSING = "torchft_plus.missing_state"
+_TORCH_MODULE = "torch.distributed.checkpoint.state_dict"
 _patching = threading.Lock()
 
 
@@ -116,22 +119,28 @@ class CallablesSource(StateDictSource):
             return self._reading(self._save_of_script)
 
     def _find_optimizers(self) -> None:
-        torch_module: Any = sys.modules.get("torch.distributed.checkpoint.state_dict")
-        if not hasattr(torch_module, "_init_optim_state"):
-            return
         thread = threading.current_thread()
 
-        def note(optimizer: Optimizer) -> None:
+        def patch() -> None:
+            torch_module = sys.modules[_TORCH_MODULE]
+            # torch calls this function for every optimizer, also for one that has state.
+            if init_state := getattr(torch_module, "_init_optim_state", None):
+                stack.enter_context(replaced(torch_module, _init_optim_state=partial(note, init_state)))
+
+        def note(init_state: Callable[[Optimizer], None], optimizer: Optimizer) -> None:
             if threading.current_thread() is thread and optimizer not in self._optimizers:
                 self._optimizers.append(optimizer)
                 self._prepare_for_save(optimizer, stack)
             init_state(optimizer)
 
         with _patching, ExitStack() as stack:
-            init_state = torch_module._init_optim_state
+            if _TORCH_MODULE in sys.modules:
+                patch()
+            else:  # The callable may import it. Other scripts are spared that slow import.
+                finder = AfterImport(_TORCH_MODULE, patch)
+                sys.meta_path.insert(0, finder)
+                stack.callback(sys.meta_path.remove, finder)
             stack.enter_context(no_new_state(self._wrapped()))
-            # torch calls this function for every optimizer, also for one that has state.
-            stack.enter_context(replaced(torch_module, _init_optim_state=note))
             self._reading(self._save_of_script)
 
     def _prepare_for_save(self, optimizer: Optimizer, stack: ExitStack) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
+import sys
+
 import pytest
+import torch.distributed.checkpoint
 from state_callable_jobs import (
     RANKS,
     Script,
@@ -96,3 +100,25 @@ def test_a_checkpoint_gives_no_state_to_a_parameter_that_had_none(tmp_path):
     train_until(2)
     assert train_until(4) == plain_weights(script, 4)
     assert len(hooked) == 4
+
+
+def test_a_callable_may_be_the_first_to_import_torchs_functions(monkeypatch):
+    script, name = Script("ddp", "plain"), "torch.distributed.checkpoint.state_dict"
+    monkeypatch.delitem(sys.modules, name)
+    monkeypatch.delattr(torch.distributed.checkpoint, "state_dict")
+    with lone_manager() as manager:
+        model = net()
+        wrapped, optimizers = DistributedDataParallel(manager, model), optimizers_of(script, model)
+
+        def save():
+            return importlib.import_module(name).get_optimizer_state_dict(model, optimizers)
+
+        manager.set_state_dict_fns(lambda state: None, save)
+        assert name not in sys.modules
+        for step in range(2):
+            manager.start_quorum()
+            manager.state.snapshot()  # As for a joiner.
+            loss_of(wrapped, step).backward()
+            assert manager.should_commit()
+            update(script, model, optimizers, is_last=True)
+    assert weights(model) == plain_weights(script, 2)

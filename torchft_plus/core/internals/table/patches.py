@@ -986,10 +986,13 @@ SCOPED_PATCHES = (
     ),
     Entry(
         "In the first call of a script's `state_dict` callable, `_init_optim_state` notes the optimizers that are passed to"
-        " torch's `get_state_dict`.",
+        " torch's `get_state_dict`. An import hook applies the patch if that call imports the module.",
         if_wrong="**torch steps an optimizer that is not wrapped and has no state, and Adam counts that step.**",
         files="scripting/watch/state_callables.py",
-        names=(Names("torch.distributed.checkpoint.state_dict", has="_init_optim_state"),),
+        names=(
+            Names("torch.distributed.checkpoint.state_dict", has="_init_optim_state"),
+            Names("sys", has="meta_path"),
+        ),
         checked_by=(Feature.MANAGER,),
         falls_back=True,
     ),
