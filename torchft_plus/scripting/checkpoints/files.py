@@ -3,8 +3,9 @@
 It is a safetensors file of the rank's registered tensors. Its metadata has the format's version, a description of the
 state, which includes all plain values, and a checksum of the description and the data.
 
-In version 2, the description also lists tensors that the file omits, after the others. A file that omits none has version 1.
-In both, the description may have the changed attributes of the modules.
+In version 2, the description also lists tensors that the file omits, after the others. In version 3, the tree of a script's
+state callables may be wrapped, to list the parameters that have no optimizer state. A file has the lowest version that
+describes it. In all of them, the description may have the changed attributes of the modules.
 
 The version is independent of the manifest that donors send. The two share the encoding of tensor entries and of plain
 values, so a change to either must keep the files in tests/compat loading.
@@ -33,7 +34,9 @@ from torchft_plus.core.state.model.manifest_parser import Description, parse_des
 from torchft_plus.core.state.model.memory import memory_of
 from torchft_plus.core.state.model.values import parse_json
 
-FORMAT = 2
+FORMAT = 3
+MISSING_STATE = "torchft_plus.missing_state"
+"""The key of that list in a wrapped tree."""
 _KEY = "torchft_plus"
 _NO_CHECKSUM = "0" * 32
 
@@ -63,7 +66,7 @@ def write_file(contents: Contents, file: BinaryIO) -> None:
     checksum = xxhash.xxh3_128(text)
     stored = [spec for spec in manifest.tensors if spec.name not in omissions]
     document = json.loads(safetensors_header(manifest.head, stored)[8:])
-    version = FORMAT if omissions else 1
+    version = _version_of(contents)
 
     def header(digest: str) -> bytes:
         document["__metadata__"] |= {_KEY: str(version), "manifest": text.decode(), "checksum": digest}
@@ -108,6 +111,12 @@ def read_file(content: torch.Tensor, name: str) -> tuple[Manifest, Omissions, to
     if checksum.hexdigest() != metadata.get("checksum"):
         raise StateError("its checksum does not match")
     return *_parse(text, data_start), data
+
+
+def _version_of(contents: Contents) -> int:
+    if any(isinstance(tree, dict) and MISSING_STATE in tree for tree in contents.manifest.trees.values()):
+        return 3
+    return 2 if contents.omissions else 1
 
 
 def _describe(manifest: Manifest, omissions: Omissions) -> bytes:

@@ -32,10 +32,10 @@ from torchft_plus.core.state.model.side_effects import (
 from torchft_plus.core.state.model.sources import Captured, StateDictSource
 from torchft_plus.core.state.model.values import DecodeTensor, Json
 from torchft_plus.scripting.checkpoints.created_state import create_state
+from torchft_plus.scripting.checkpoints.files import MISSING_STATE
 
 LoadState = Callable[[Any], None]
 SaveState = Callable[[], Any]
-_MISSING = "torchft_plus.missing_state"
 _TORCH_MODULE = "torch.distributed.checkpoint.state_dict"
 _patching = threading.Lock()
 
@@ -43,7 +43,7 @@ _patching = threading.Lock()
 class CallablesSource(StateDictSource):
     """One pair of callables. Creating it calls ``save`` once, to find the optimizers that the script passes to torch.
 
-    While some of their parameters have no state, the tree also lists those, by index.
+    While some of their parameters have no state, the tree also lists those, by index. Checkpoints store that tree.
 
     Args:
         name: prefix of the tensor names.
@@ -87,13 +87,13 @@ class CallablesSource(StateDictSource):
         captured = super().read()
         missing = [_indices_without_state(optimizer) for optimizer in self._optimizers]
         if any(missing):
-            captured.tree = {_MISSING: missing, "state": captured.tree}
+            captured.tree = {MISSING_STATE: missing, "state": captured.tree}
         return captured
 
     def apply_tree(self, tree: Json, tensor: DecodeTensor) -> None:
         missing: list[list[int]] = []
-        if isinstance(tree, dict) and _MISSING in tree:
-            missing = tree[_MISSING]
+        if isinstance(tree, dict) and MISSING_STATE in tree:
+            missing = tree[MISSING_STATE]
             tree = tree.get("state")
         with ExitStack() as stack:
             if self._optimizers:

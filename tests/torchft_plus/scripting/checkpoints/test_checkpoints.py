@@ -290,8 +290,8 @@ def test_a_newer_format_is_refused_and_the_wire_format_does_not_matter(saved, mo
     monkeypatch.setattr(manifest, "PIECE_BYTES", 1 << 20)
     assert resume(saved)[0] == 6
     path = file_of(saved, 6)
-    path.write_bytes(path.read_bytes().replace(b'"torchft_plus":"1"', b'"torchft_plus":"3"'))
-    with pytest.raises(FormatError, match=r"step-6-.* has format version 3"):
+    path.write_bytes(path.read_bytes().replace(b'"torchft_plus":"1"', b'"torchft_plus":"4"'))
+    with pytest.raises(FormatError, match=r"step-6-.* has format version 4"):
         resume(saved)
 
 
