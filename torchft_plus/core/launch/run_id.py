@@ -8,6 +8,7 @@ import os
 import uuid
 from collections.abc import Mapping
 
+from lighthouse.common import strict_paths
 from lighthouse.common.user_state import state_folder
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.config.overrides import parse_overrides
@@ -58,5 +59,5 @@ def _within_job(job: str, run: RunFile, environment: Mapping[str, str]) -> str:
     counter.parent.mkdir(parents=True, exist_ok=True)
     with counter.open("ab") as file:
         file.write(b"\n")
-    is_repeated = any(one.stat().st_size > 1 for one in counter.parent.glob(f"{command}-*"))
+    is_repeated = any(one.stat().st_size > 1 for one in strict_paths.glob(counter.parent, f"{command}-*"))
     return uuid.uuid4().hex if is_repeated else command

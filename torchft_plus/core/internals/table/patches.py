@@ -966,11 +966,13 @@ SCOPED_PATCHES = (
     Entry(
         "The launcher renames the mesh of a Monarch job on Kubernetes, lists its pods, and tells the job which are ready.",
         if_wrong="The run does not start, or a lost group does not return.",
-        files="core/launch/backends/monarch_kubernetes.py core/launch/backends/monarch_client.py",
+        files="core/launch/backends/monarch_kubernetes.py core/launch/backends/monarch_client.py"
+        " core/launch/backends/monarch_function.py",
         names=(
+            Names("kubernetes.client.api_client:ApiClient", uses="_request_timeout"),
             Names(
                 "monarch._src.job.kubernetes:KubernetesJob",
-                has="_kill _wait_for_ready_pods",
+                has="_kill _wait_for_ready_pods _requires_sidecar_gateway",
                 uses="_meshes _namespace _kubeconfig",
             ),
         ),
