@@ -23,7 +23,7 @@ from lighthouse.common.io_queue import IoQueue
 logger = logging.getLogger(__name__)
 
 _UPLOAD_EVERY_S = 10.0
-"""For each log. It exceeds the delay of rclone's cache, which never uploads a file that keeps changing."""
+"""The interval for each log. It exceeds the delay of rclone's cache, which never uploads a file that keeps changing."""
 _PAUSES_PER_UPLOAD = 10
 """A large log is uploaded less often: the pause is at least this many times as long as its upload."""
 _POLL_S = 0.2

@@ -1,7 +1,8 @@
 """Starts each agent of a ``KubernetesJob`` from a new process, which is a Monarch client for those few seconds.
 
-A client never connects to a second worker at one address, which a restarted container is, and many a new pod too. Outside
-the cluster it also keeps its first pod as the gateway to all others. And its failures would interrupt the user's script.
+One long-lived client would not work. It never connects to a second worker at the same address, as a restarted container
+and many new pods require. Outside the cluster, it keeps its first pod as the gateway to all others. Its failures would
+also interrupt the user's script.
 
 The job is pickled, and passes only through an anonymous pipe from the launcher to its own child (promise P9).
 """

@@ -26,7 +26,7 @@ _WRITE_S = 70.0
 """The wait for the creation or deletion of a mesh. By then the API server has given the request up."""
 _POLL_AFTER_ERROR_S = 5.0
 _LONGEST_NAME = 52
-"""Of a StatefulSet, whose pods get a label with its name and a hash."""
+"""The limit for a StatefulSet's name, because its pods get a label with that name and a hash."""
 
 
 class KubernetesSubmission(Submission):

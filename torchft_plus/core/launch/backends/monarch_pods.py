@@ -15,7 +15,7 @@ from torchft_plus.core.launch.policy.host_status import Cause, HostPhase, HostSt
 
 _DEFAULT_PORT = 26600
 _MOST_RESTARTS = 3
-"""After this many, the kubelet waits longer before a restart than a new job takes, which may also get a better node."""
+"""After this many restarts, a new job is faster than the kubelet's back-off, and may get a better node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class WorkerPod:
     worker: Worker
     is_crash_looping: bool
     is_unreachable: bool
-    """Whether the control plane has taken its readiness, and its kubelet has not."""
+    """Whether the control plane has marked it as not ready, although its kubelet reports ready containers."""
 
 
 def read_worker_pod(listed: Json, rank_label: str) -> WorkerPod:

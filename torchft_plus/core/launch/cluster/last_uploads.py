@@ -22,9 +22,9 @@ OVER = "the run is over, and its launcher's task waits for the uploads"
 _SUFFIX = " (uploading)"
 """It follows the host's name in a node's call, so that a running launcher does not take the caller for an agent."""
 _ASK_S = 30.0
-"""The wait of a node for ``OVER``. Then it starts its agent again."""
+"""How long a node waits for ``OVER`` before it starts its agent again."""
 _SILENT_NODE_S = 60.0
-"""The wait for a node to call, or to report again. Then it counts as lost."""
+"""How long a node may take to call, or to report again, before it counts as lost."""
 _POLL_S = 0.5
 
 
