@@ -7,7 +7,7 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.run_file import read_document
 from torchft_plus.core.launch import open_mounts
+from torchft_plus.core.launch.run_paths import for_host
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.process.command import digest
 from torchft_plus.core.process.version import fingerprint_file
@@ -28,7 +29,7 @@ logger = logging.getLogger(__name__)
 FILE = "launch.json"
 FORMAT = 1
 CONTINUES_VARIABLE = "TORCHFT_PLUS_CONTINUES"
-"""The run folder of the launch that this one continues. A batch job sets it after a requeue, and in a chain."""
+"""The run folder of the launch that this one continues. It is set after a requeue, in a chain, and for another try."""
 _RECORD_S = 10.0
 """The wait for the record, in an agent that the user has started. Then it reads the present run file."""
 _COMMAND_KEYS = ("command", "expand_command")
@@ -153,6 +154,21 @@ def to_continue(folder: Path) -> LaunchRecord | None:
             if table == "launch" and key in _COMMAND_KEYS
         ],
     )
+
+
+def with_updates(earlier: Path, run: RunFile, environment: Mapping[str, str]) -> RunFile:
+    """Return ``run`` with the run file and the command that ``update`` has given the launch in ``earlier``.
+
+    Raises:
+        ConfigError: a later release wrote that folder.
+    """
+    if (record := to_continue(earlier)) is None:
+        return run
+    own = parse_overrides(run.arguments)
+    added = [override for override in parse_overrides(record.arguments) if override not in own]
+    if record.text == run.text and not added:
+        return run
+    return for_host(RunFile.read(run.path, [*own, *added], text=record.text or ""), environment)
 
 
 def inherit_program(earlier: Path, folder: Path, run: RunFile) -> None:

@@ -179,11 +179,14 @@ class Supervisor:
         self._log = self._follower.open_log("launcher", "launcher")
         self._handover = HandoverWriter(folder, self._follower.after_writes)
         saved = read_handover(folder, history)
+        earlier = environment.get(launch_record.CONTINUES_VARIABLE)
         if run.launch.copy_code and not history.spawns:
             # An earlier launcher of this run may have died while it copied.
             ownership.remove_own(folder / versions.FOLDER / "1", within=folder)
-            versions.create(folder / versions.FOLDER, 1, run)
-        earlier = environment.get(launch_record.CONTINUES_VARIABLE)
+            program = run
+            if earlier and not is_stock_job:
+                program = launch_record.with_updates(Path(earlier), run, environment)
+            versions.create(folder / versions.FOLDER, 1, program)
         self._inherited: list[lasting_differences.Entry] = []
         if earlier and not (history.spawns or is_stock_job):
             launch_record.inherit_program(Path(earlier), folder, run)
@@ -288,7 +291,7 @@ class Supervisor:
             self._probe.close()
             self._reporter.close()
             self._end_all()
-            if not self._keeps_ranks:
+            if self._is_tried_again or not self._keeps_ranks:
                 self._sweeper.finish()
             if not self._leaves_ranks:
                 self._follower.after_writes(self._withdraw_address)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import signal
 import threading
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,6 +20,7 @@ from torchft_plus.core.config.secret_arguments import with_values
 from torchft_plus.core.launch import run_id
 from torchft_plus.core.launch.display.view import standard_console
 from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.late_signals import noting_stop_signals
 from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
 from torchft_plus.core.launch.run_paths import for_launcher
 from torchft_plus.core.launch.verdict import Verdict
@@ -95,10 +94,10 @@ def _train_in_tries(run: RunFile, environment: Mapping[str, str], console: Conso
         launch = replace(run.launch, folder=escape(str(folder)))
         return train(replace(run, launch=launch), variables, console)
 
-    with _noting_stop_signals() as has_stop_signal:
+    with noting_stop_signals() as stop_signals:
         verdict = train_in(folders[0])
         for folder in folders[1:]:
-            if verdict.exit_code != TRY_AGAIN or has_stop_signal():
+            if verdict.exit_code != TRY_AGAIN or stop_signals():
                 break
             console.print(Text(f"\nThe run is tried again, in {folder}."), soft_wrap=True)
             variables[CONTINUES_VARIABLE] = str(verdict.folder)
@@ -108,22 +107,6 @@ def _train_in_tries(run: RunFile, environment: Mapping[str, str], console: Conso
                 console.print(Text(f"That try cannot start: {error}"), soft_wrap=True)
                 break
     return verdict
-
-
-@contextlib.contextmanager
-def _noting_stop_signals() -> Generator[Callable[[], bool]]:
-    """Yield a function that tells whether a signal has asked for a stop, whichever handler has taken it.
-
-    A launch ignores one that arrives after its verdict, while it ends its jobs.
-    """
-    stops = {signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
-    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    with open(reader, "rb", buffering=0) as numbers, open(writer, "wb"):
-        previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        try:
-            yield lambda: not stops.isdisjoint(numbers.read() or b"")
-        finally:
-            signal.set_wakeup_fd(previous)
 
 
 def _is_words(value: Sequence[object] | None) -> bool:

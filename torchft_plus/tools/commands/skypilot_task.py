@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import itertools
 import json
 import os
@@ -44,6 +45,8 @@ from torchft_plus.tools.render.skypilot import LAUNCHER_TASK, host_names
 _TASK_FILE = "skypilot.task"
 """In a run folder, the task ID of its last launcher."""
 _RESTART_EVERY_S = 1.0
+_LASTING_ERRORS = (errno.EACCES, errno.EDQUOT, errno.ENOSPC, errno.EROFS)
+"""Another node would get these too, and no folder could count its attempts."""
 
 
 class Outcome(Enum):
@@ -189,7 +192,8 @@ def _conduct(job: _Job, children: _Children) -> int:
         ownership.write_own(folder / _TASK_FILE, task_id)
         publish(job.address_file, join_address(address, job.options.port))
     except OSError as error:
-        if attempt > 1 or strict_paths.exists(job.address_file):  # It has worked before.
+        has_worked = attempt > 1 or strict_paths.exists(job.address_file)
+        if has_worked and error.errno not in _LASTING_ERRORS:
             raise
         raise ConfigError(
             f"{folder} cannot be written ({error.strerror}): name another launch.folder."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from lighthouse.common.exit_status import TRY_AGAIN
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun
+from torchft_plus.core.launch.late_signals import noting_stop_signals
 from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
 from torchft_plus.core.launch.verdict import Verdict
 from torchft_plus.core.process.own_saves import RUN_ID_VARIABLE
@@ -58,17 +60,22 @@ def _conduct(
     # If this fails, nothing is ended, because the groups may be training. The Job's next pod tries again.
     uid = run.uid()
     first = (given[-1] if given else f"outputs/{RUN_UID}").replace(RUN_UID, uid)
-    variables = {RUN_ID_VARIABLE: uid}
+    variables = {RUN_ID_VARIABLE: os.environ.get(RUN_ID_VARIABLE) or uid}
     for number in range(1, _MAX_RETRIES + 2):
         folder = first if number == 1 else f"{first}-try-{number}"
         adopts = os.path.exists(Path(folder, "events"))
         if number > 1 and not adopts:
             logger.warning("The run starts again on new pods (retry %d of %d).", number - 1, _MAX_RETRIES)
             run.replace_hosts()
-        with with_variables(variables):
+        with with_variables(variables), noting_stop_signals() as stop_signals:
             status = _try(run, [*others, _FOLDER + folder], conduct, adopts, is_last=number > _MAX_RETRIES)
+            signals = stop_signals()
         if status != TRY_AGAIN:
             return status
+        if signals:
+            if signals != {signal.SIGTERM}:  # After that one, the Job's next pod starts the next try.
+                run.end()
+            return 128 + min(signals)
         variables[CONTINUES_VARIABLE] = folder
     logger.error("%d launches have ended with status %d, so the run ends.", _MAX_RETRIES + 1, TRY_AGAIN)
     run.end()

@@ -260,6 +260,7 @@ def supervise(
         console.print(Text(str(error)), soft_wrap=True)
         return None
     may_continue = CHAIN_VARIABLE in environment and not outcome.summary.finished
+    may_continue |= run_file.launch.copy_code and outcome.summary.exit_code == ExitCode.TRY_AGAIN
     if not (outcome.is_handed_over or may_continue):
         launch_record.remove_secrets(folder, run_file)
     if folders := history.record.autosave_folders:

@@ -1,6 +1,7 @@
 """Ranks, agents, adopting launchers and later jobs get the run file of their launch, whatever has become of the file."""
 
 import argparse
+import itertools
 import os
 import signal
 import stat
@@ -141,3 +142,22 @@ def test_a_chain_with_copies_of_the_code_continues_with_its_last_update(monkeypa
         run, folder = start_job(monkeypatch, "7", start, *keys)
         assert (dataset_of(run), run.launch.command[-1]) == ("more", "-v")
         assert Path(f"{folder}/versions/1/files{script}").read_text() == "second"
+
+
+def test_later_tries_keep_the_run_file_and_the_command_of_an_update():
+    Path("train.py").touch()
+    run = RunFile.load(FILE, ["--launch.copy_code=true", '--launch.command=["python", "train.py"]'])
+    overrides = [("launch", "command", '["python", "train.py", "-v"]')]
+    tries = [Path(f"try-{number}").absolute() for number in range(3)]
+    versions.create(tries[0] / "versions", 1, run)
+    launch_record.write(tries[0], run)
+    assert launch_record.with_updates(tries[0], run, {}) is run
+    versions.create(
+        tries[0] / "versions", 2, RunFile.read(FILE, overrides, text=TEXT.replace('"train"', '"more"'))
+    )
+    versions.write(tries[0] / "versions" / versions.STATE, {"stable": 2})
+    for earlier, folder in itertools.pairwise(tries):
+        versions.create(folder / "versions", 1, launch_record.with_updates(earlier, run, {}))
+        launch_record.write(folder, run)
+        assert dataset_of(versions.described_by(folder / "versions", 1)) == "more"
+        assert versions.run_of(folder / "versions", 1, run).launch.command[-1] == "-v"

@@ -1,6 +1,7 @@
 """What a launcher's pod ends and reports when it refuses to start, and when it tries again."""
 
 import os
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -126,3 +127,22 @@ def test_status_75_leads_to_another_try_of_the_same_run_on_new_pods(statuses, pa
     )
     # After any other status, the launch itself ends the JobSets.
     assert bool(read_job_set(api.objects["jobsets"]["demo-g0"]).ending) == (statuses[-1] == 75)
+
+
+@pytest.mark.parametrize(("number", "ends"), [(signal.SIGTERM, False), (signal.SIGINT, True)])
+def test_no_try_follows_a_signal_after_the_verdict_and_a_given_id_holds(number, ends, tmp_path, monkeypatch):
+    def conduct(_):
+        ids.append(os.environ["TORCHFT_PLUS_RUN_ID"])
+        previous = signal.signal(number, lambda *_: None)
+        signal.raise_signal(number)
+        signal.signal(number, previous)
+        return SimpleNamespace(exit_code=75)
+
+    api = Api(jobsets=[job_set(0)], pods=[pod("host")], configmaps=[CONFIG_MAP])
+    monkeypatch.setattr(kubernetes_run, "KubernetesApi", lambda: api)
+    monkeypatch.setattr(kubernetes_run.KubernetesRun, "other_containers", lambda _: [])
+    monkeypatch.setenv("TORCHFT_PLUS_RUN_ID", "given")
+    ids = []
+    assert launch([f"--launch.folder={tmp_path}/run"], {RUN_VARIABLE: "demo"}, conduct) == 128 + number
+    assert ids == ["given"]
+    assert bool(read_job_set(api.objects["jobsets"]["demo-g0"]).ending) == ends
