@@ -293,10 +293,12 @@ class Retired(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., left: bool = ..., refused: bool = ..., succeeded: bool = ..., finished: bool = ...) -> None: ...
 
 class Announce(_message.Message):
-    __slots__ = ("text",)
+    __slots__ = ("text", "reservation")
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     text: str
-    def __init__(self, text: _Optional[str] = ...) -> None: ...
+    reservation: str
+    def __init__(self, text: _Optional[str] = ..., reservation: _Optional[str] = ...) -> None: ...
 
 class Ping(_message.Message):
     __slots__ = ()
