@@ -202,6 +202,7 @@ if versions.numbers(versions.installed("torchtitan") or "0.0") >= (0, 4):
 
     @pytest.mark.titan
     @pytest.mark.slow
+    @pytest.mark.timeout(600)  # It runs beside the clusters and the type check.
     def test_each_printed_command_accepts_the_manuals_run_file(project, monkeypatch, capsys):
         monkeypatch.setenv("HF_TOKEN", "a secret")  # The line before one command exports it.
         refused = []
