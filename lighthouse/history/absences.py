@@ -9,7 +9,7 @@ from lighthouse.history.exits import death_of, is_end_of_data, is_order_to_reloa
 from lighthouse.history.faults import injected_kind, is_planned_stop
 from lighthouse.history.host_causes import HostCauses
 from lighthouse.history.nodes import Nodes
-from lighthouse.history.phases import Phases
+from lighthouse.history.phases import OF_A_RECOVERY, Phases
 from lighthouse.history.stalls import Stalls
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.suspects import Suspects
@@ -43,6 +43,9 @@ class Absences:
         self._nodes = nodes
         self._host_causes = HostCauses(nodes)
         self._phases = Phases()
+        self._stock_phases = Phases(ignored=OF_A_RECOVERY)
+        self._own_hosts: dict[str, dict[int, str]] = {}
+        """Without a launcher, the host that each rank of each group has logged."""
         self._timelines: dict[str, Timeline] = {}
         self._committed_at: dict[str, float] = {}
         """The time of each healthy group's last commit."""
@@ -121,12 +124,15 @@ class Absences:
         """Process one event."""
         group = event.subject
         self._phases.add(event)
+        self._stock_phases.add(event)
         self.suspects.add(event)
         self._has_launcher |= event.replica_id == "launcher"
         if event.kind == "in_sync":
             self._in_sync.add(group)
         elif event.kind in ("start", "catching_up") and event.group_rank == 0:
             self._in_sync.discard(group)
+        if event.kind == "start" and not self._has_launcher:
+            self._note_own_host(event)
         if event.kind == "commit":
             self._commit(event)
         elif event.kind == "quorum":
@@ -143,6 +149,21 @@ class Absences:
             timeline.add(event)
             if was_open and timeline.healed_step is not None and not timeline.busy:
                 self.healed.append(timeline.failure)
+
+    def _note_own_host(self, start: Event) -> None:
+        hosts = self._own_hosts.setdefault(start.subject, {})
+        hosts[start.group_rank] = next(iter(start.texts("hosts")), "")
+        if len(self._own_hosts) > KEPT:  # An unnamed group gets a new name at every restart.
+            del self._own_hosts[next(iter(self._own_hosts))]
+
+    def _only_host(self, group: str) -> str:
+        hosts = set(self._host_causes.hosts.get(group) or self._own_hosts.get(group, {}).values())
+        return hosts.pop() if len(hosts) == 1 else ""
+
+    def _locate(self, group: str, host: str) -> None:
+        """Name the host of the group's failure. A later event may replace it, like the cause, with a more specific one."""
+        if host:
+            self._timelines[group].failure.host = self._nodes.machine(host)
 
     def _scale(self, wanted: set[str]) -> None:
         removed = self._contributed.keys() - wanted
@@ -250,6 +271,7 @@ class Absences:
         timeline.is_suspect = True
         timeline.describe(what)
         timeline.failure.evidence = suspect.evidence
+        self._locate(group, suspect.nodes[0] if len(suspect.nodes) == 1 else "")
 
     def _exit(self, event: Event, group: str) -> None:
         """Attach an exit to the incarnation's open failure, replacing a less specific cause, or start a new failure."""
@@ -264,6 +286,7 @@ class Absences:
         timeline = self._timelines[group]
         timeline.names_rank = timeline.failure.what == what
         timeline.has_left = False
+        self._locate(group, event.text("host"))
         timeline.failure.message = event.text("last_line") or event.text("reason")
         if event.fields.get("out_of_memory"):
             timeline.memory_cause = manner_of(event)
@@ -277,6 +300,7 @@ class Absences:
             and not (timeline.memory_cause or timeline.has("restarted"))
         ):
             timeline.describe(death_of(event))
+            self._locate(group, event.text("host"))
             timeline.memory_cause = manner_of(event)
 
     def _crash(self, event: Event, group: str) -> None:
@@ -288,6 +312,7 @@ class Absences:
             self._fail(event, what, runs_on=True)
         if not (failure := self._timelines[group].failure).message:
             failure.what, failure.message = what, event.text("reason")
+            self._locate(group, self._own_hosts.get(group, {}).get(event.group_rank, ""))
 
     def _quorum(self, event: Event) -> None:
         """Record the groups missing from a new quorum. The Lighthouse's events say why, but they may not be in this log."""
@@ -317,6 +342,8 @@ class Absences:
         elif timeline.runs_on:
             timeline.describe(what)
             timeline.names_rank = False
+        if not self._timelines[group].names_rank:
+            self._locate(group, event.text("host"))
 
     def _open(self, group: str) -> Timeline | None:
         timeline = self._timelines.get(group)
@@ -337,6 +364,7 @@ class Absences:
             group, what, self._step, event.time, is_injected, normal_step_s=self.stalls.normal_s
         )
         self._timelines[group] = Timeline(failure, self.unit, self._nodes, runs_on, busy=is_planned)
+        self._locate(group, self._only_host(group))
         self._committed_at.pop(group, None)
         self._in_sync.discard(group)
         return failure
@@ -365,9 +393,13 @@ class Absences:
 
     def _gap(self, step: int, since: float, gap_s: float) -> None:
         failures = [timeline.failure for timeline in self._timelines.values()]
-        for failure in failures:
-            failure.gap_s = max(failure.gap_s or 0.0, gap_s)
         self.longest_gap_s = max(self.longest_gap_s or 0.0, gap_s)
         trouble = self._last_trouble[1] if self._last_trouble[0] >= since else ""
-        gap_s -= self._phases.seconds(since, since + gap_s)
-        self.stalls.add(step, gap_s, "; ".join(failure.what for failure in failures) or trouble)
+        cause = "; ".join(failure.what for failure in failures) or trouble
+        if failures:
+            recovery_s = gap_s - self._stock_phases.seconds(since, since + gap_s)
+            for failure in failures:
+                failure.gap_s = max(failure.gap_s or 0.0, recovery_s)
+            if not all(timeline.busy for timeline in self._timelines.values()):
+                self.stalls.note_recovery(step, recovery_s, cause)
+        self.stalls.add(step, gap_s - self._phases.seconds(since, since + gap_s), cause)

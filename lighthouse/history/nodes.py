@@ -30,6 +30,8 @@ class Nodes:
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
         """The last known node of each host. It outlasts the host's loss, which may be logged later."""
+        self._scheduled: set[str] = set()
+        """The hosts whose node a scheduler has named."""
         self._left: set[str] = set()
         """The hosts that are no longer on that node."""
         self._waiting: dict[str, str] = {}
@@ -42,6 +44,7 @@ class Nodes:
             for host, node in placements(event).items():
                 self._take_phase(host, event.text("phase"), event.text("reason"))
                 if node:
+                    self._scheduled.add(host)
                     self._take_node(host, node)
                 elif event.text("phase") != "running":
                     self._left.add(host)
@@ -55,6 +58,10 @@ class Nodes:
     def label(self, host: str) -> str:
         """Return the host's name for a message, with its node if that has another name."""
         return host_label(host, self.names.get(host, ""))
+
+    def machine(self, host: str) -> str:
+        """Return a name for the host's machine that also holds in other launches. A scheduler may put a host on any node."""
+        return self.names[host] if host in self._scheduled else self.label(host)
 
     def current_label(self, host: str) -> str:
         """Like ``label``, but without a node that the host has left."""

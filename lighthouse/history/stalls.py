@@ -34,6 +34,8 @@ class Stalls:
         """The longest gap of each of the first steps. None once they are judged."""
         self._longest: list[Stall] = []
         self._count = self._stalled_step = 0
+        self._recovery: Stall | None = None
+        """The longest gap during a failure."""
 
     @property
     def normal_s(self) -> float | None:
@@ -42,19 +44,29 @@ class Stalls:
 
     @property
     def longest(self) -> list[Stall]:
-        """The longest stalls, longest first."""
-        return sorted([*self._longest, *self._early_stalls()], key=lambda stall: -stall.seconds)[:KEPT]
+        """The longest stalls, longest first. If there are any, no gap during a failure is longer than the first."""
+        stalls = self._judged()
+        if stalls and (recovery := self._recovery) and recovery.seconds > stalls[0].seconds:
+            return [recovery, *(stall for stall in stalls if stall.step != recovery.step)][:KEPT]
+        return stalls
 
     @property
     def count(self) -> int:
         """The number of all stalls."""
-        return self._count + len(self._early_stalls())
+        return max(self._count + len(self._early_stalls()), len(self.longest))
+
+    def note_recovery(self, step: int, gap_s: float, cause: str) -> None:
+        """Record a gap during a failure, including the phases of the recovery, which ``add`` does not get."""
+        if self._recovery is None or gap_s > self._recovery.seconds:
+            self._recovery = Stall(step, gap_s, self.normal_s or 0.0, cause)
 
     def add(self, step: int, gap_s: float, cause: str) -> None:
         """Record that a group committed ``step`` this long after its previous commit."""
         early = self._early
         if early is not None and len(early) >= _EARLY_STEPS and step > early[-1].step:
-            self._longest, self._count, self._early = self.longest, self.count, None
+            self._longest = self._judged()
+            self._count = len(self._longest)
+            self._early = None
         if self._early is not None:
             same = [stall for stall in self._early if stall.step == step]
             gap = max([*same, Stall(step, gap_s, 0.0, cause)], key=lambda stall: stall.seconds)
@@ -67,6 +79,9 @@ class Stalls:
                 self._count = self._count + 1
                 self._stalled_step = step
         self._gaps_s.append(gap_s)
+
+    def _judged(self) -> list[Stall]:
+        return sorted([*self._longest, *self._early_stalls()], key=lambda stall: -stall.seconds)[:KEPT]
 
     def _early_stalls(self) -> list[Stall]:
         early = self._early or []

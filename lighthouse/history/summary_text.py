@@ -8,17 +8,18 @@ from collections.abc import Sequence
 from lighthouse.common import policy
 from lighthouse.common.event_schema import Refusal
 from lighthouse.common.reservations import Code, Concern, Reservation
+from lighthouse.history.causes import cause_of, grouped, host_counts, manner_without_group
 from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, heading_of
 from lighthouse.history.record import Incident
 from lighthouse.history.step_unit import StepUnit
 from lighthouse.history.summary import ExitCode, Summary
 from lighthouse.history.timeline import Failure
-from lighthouse.history.units import count_of
+from lighthouse.history.units import count_of, first_few, time_of_day
 
 _IN_FULL = 8
-"""With more failures than this, each gets one line instead of its timeline."""
-_ROWS = 40
+"""With more failures than this, they are grouped by cause, and each gets one line instead of its timeline."""
+_ROWS = 20
 _OTHER_HEADINGS = {Concern.UNKNOWN: "Not classified", Concern.TIME: "Time and operation"}
 
 
@@ -44,7 +45,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
     lines += _first_error_lines(summary, unit) if is_over and not summary.finished else []
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
-    lines += [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in summary.total_losses]
+    lines += _total_loss_lines(summary.total_losses)
     if summary.ignored_checkpoint:
         remedy = "Unless that was damaged, make the script load it, or set fault_tolerance.autosave"
         lines.append(f"NOT RESUMED: {summary.ignored_checkpoint}. {remedy}.")
@@ -52,12 +53,13 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         for number, failure in enumerate(summary.failures, 1):
             lines += _failure_lines(number, failure, unit, is_over)
     else:
+        lines += _cause_lines(summary.failures, summary.failure_count)
         lines += _failure_table(summary.failures, summary.failure_count, unit)
     if count := summary.communicator_failure_count:
         lines.append(f"Communicator failures: {count}.")
     lines += [f"Stacks after {unit.name(hang.step)}: {hang.text}." for hang in summary.hangs[-_ROWS:]]
     lines += _stall_lines(summary, unit)
-    lines += [_incident_line(incident, unit) for incident in summary.incidents if incident.kind != "busy"]
+    lines += _incident_lines(summary.incidents, unit)
     lines += [
         f"The others waited {s:.1f} s for {name}, which is slow." for name, s in summary.stragglers.items()
     ]
@@ -186,6 +188,30 @@ def _suspect_lines(failure: Failure, indent: str) -> list[str]:
     return [indent + text for text in (*evidence, *failure.repairs)]
 
 
+def _omitted(count: int, noun: str) -> list[str]:
+    return [f"({count_of(count, f'earlier {noun}')}: see summary.json.)"] if count > 0 else []
+
+
+def _total_loss_lines(losses: Sequence[str]) -> list[str]:
+    lines = [f"TOTAL LOSS: {text.removeprefix('total loss: ')}." for text in losses[-_IN_FULL:]]
+    return [*lines, *_omitted(len(losses) - _IN_FULL, "one")]
+
+
+def _cause_lines(failures: Sequence[Failure], count: int) -> list[str]:
+    """Return the causes, each with its hosts and its last message. The one that occurred last comes last."""
+    causes = sorted(grouped(failures, cause_of).values(), key=lambda alike: alike[-1].time)
+    which = f"last {len(failures)} failures" if count > len(failures) else "failures"
+    lines = [f"Causes of the {which}:"]
+    for alike in causes[-_ROWS:]:
+        last = alike[-1]
+        hosts = first_few(host_counts(alike))
+        lines.append(
+            f"  {len(alike)} x {manner_without_group(last)}, last at {time_of_day(last.time)}; hosts: {hosts}"
+        )
+        lines += [f"    last message: {last.message}"] if last.message else []
+    return [*lines, *_omitted(len(causes) - _ROWS, "cause")]
+
+
 def _failure_table(failures: Sequence[Failure], count: int, unit: StepUnit) -> list[str]:
     """Return one line per failure, with times in seconds since the failure. summary.json has the full timelines."""
     last = f", the last {_ROWS}" if count > _ROWS else ""
@@ -216,6 +242,16 @@ def _stall_lines(summary: Summary, unit: StepUnit) -> list[str]:
         f" {stall.cause or 'no group was absent'}"
         for stall in summary.stalls[:_IN_FULL]
     ]
+
+
+def _incident_lines(incidents: Sequence[Incident], unit: StepUnit) -> list[str]:
+    """Return a line for each, but only for the last few of a kind, whose texts may differ in a host or a number."""
+    listed = [one for one in incidents if one.kind != "busy"]
+    by_kind = grouped(listed, lambda one: one.kind)
+    by_kind.pop("warning", None)  # Each has its own advice.
+    omitted = {one.text for alike in by_kind.values() for one in alike[:-_ROWS]}
+    lines = [_incident_line(one, unit) for one in listed if one.text not in omitted]
+    return [*lines, *_omitted(len(omitted), "incident")]
 
 
 def _incident_line(incident: Incident, unit: StepUnit) -> str:

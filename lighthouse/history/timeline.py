@@ -76,7 +76,10 @@ class Failure:
     """The same group failed again later: the timeline ends there."""
     moments: list[TimelineEntry] = field(default_factory=list[TimelineEntry])
     gap_s: float | None = None
-    """Longest time between two commits of a survivor, from the failure until the group has contributed again."""
+    """Longest time between two commits of a survivor, from the failure until the group has contributed again.
+
+    It leaves out the phases that the job would also have had without the failure, such as an evaluation.
+    """
     normal_step_s: float | None = None
     """Median time between two commits of the survivors before the failure."""
     message: str = ""
@@ -85,6 +88,8 @@ class Failure:
     """If the group was left out because it failed the link tests, what those have shown."""
     repairs: list[str] = field(default_factory=list[str])
     """What the launcher has done about that."""
+    host: str = ""
+    """The machine that was lost, or whose rank failed first. Empty if the group has several and no event tells which."""
 
     def after(self, name: str) -> float | None:
         """Return the seconds from the failure to the named moment, or None if it has not occurred."""

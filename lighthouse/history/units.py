@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 
 _TIMES = (("d", 86_400, 172_800), ("h", 3_600, 7_200), ("min", 60, 120))
@@ -13,6 +14,14 @@ def duration(seconds: float | None) -> str:
         return "-"
     unit, size = next(((unit, size) for unit, size, least in _TIMES if seconds >= least), ("s", 1))
     return f"{seconds / size:.{3 if seconds < 10 else 1}f} {unit}"
+
+
+def time_of_day(unix_s: float) -> str:
+    """Format as "2027-01-10 14:05:09 CET", in this machine's zone."""
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(unix_s))
+    except (OverflowError, OSError, ValueError):  # A damaged log can hold any number.
+        return "-"
 
 
 def percent(share: float | None) -> str:

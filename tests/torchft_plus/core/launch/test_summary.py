@@ -12,6 +12,7 @@ from lighthouse.history.event import Event
 from lighthouse.history.record import RunRecord
 from lighthouse.history.summary import Summary, summarise
 from lighthouse.history.summary_text import summary_lines
+from lighthouse.history.units import time_of_day
 from torchft_plus.core.launch.policy.interface import End
 
 
@@ -247,6 +248,28 @@ def test_many_failures_are_shown_as_a_table() -> None:
     assert sum("replica_1 killed after step" in line for line in lines) == 10
     assert "  0.010     1.400  5.100   replica_1 killed after step 3" in lines
     assert any("median 1.4" in line for line in lines)
+
+
+@pytest.mark.parametrize("count", [9, 301])
+def test_many_failures_keep_their_messages_hosts_and_times(count: int) -> None:
+    events = []
+    for n in range(count):
+        message = f"OSError: pid {n} cannot reach 10.0.{n}.1:80 at 0x{n:x}" if n else "KeyError: 'text'"
+        fields = {"replica_id": "replica_1", "status": 1, "first": True, "last_line": message}
+        events += [
+            event("launcher", 10.0 * n, "spawn", replica_id="replica_1", life=n + 1),
+            event("launcher", 10.0 * n + 5, "exit", host=f"n{n % 2}", **fields),
+        ]
+    lines = summary_lines(judge(events))
+    first = lines.index("Causes of the failures:")
+    hosts = f"n1 x {count // 2}, n0 x {count // 2}"
+    assert lines[first + 1 : first + 5] == [
+        f"  1 x died (exit status 1), last at {time_of_day(5)}; hosts: n0 x 1",
+        "    last message: KeyError: 'text'",
+        f"  {count - 1} x died (exit status 1), last at {time_of_day(10 * count - 5)}; hosts: {hosts}",
+        f"    last message: {message}",
+    ]
+    assert len(lines) < 40
 
 
 @pytest.mark.parametrize(

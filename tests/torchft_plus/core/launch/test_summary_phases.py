@@ -46,3 +46,27 @@ def test_a_group_that_freezes_in_its_phase_stalls_the_others_from_then_on() -> N
         commit("replica_0.0", 107, 13, 2),
     ]
     assert [round(one.seconds, 3) for one in judge(events).stalls] == [7]
+
+
+@pytest.mark.parametrize(("phase", "gap_s"), [("opening the data", 4.1), ("evaluating", 2.4)])
+def test_no_gap_of_a_failure_is_longer_than_the_longest_stall(phase: str, gap_s: float) -> None:
+    events = [
+        *rounds(0),
+        event("launcher", 91.3, "exit", replica_id="replica_1", first=True, signal="SIGKILL"),
+        event("replica_0.0", 92.0, "phase", name=phase),
+        event("replica_0.0", 93.7, "phase", name=""),
+        commit("replica_0.0", 95.3, 13, 2),
+    ]
+    summary = judge(events)
+    assert [one.gap_s for one in summary.failures] == [one.seconds for one in summary.stalls]
+    assert (summary.stalls[0].seconds, summary.stall_count) == (pytest.approx(gap_s), 1)
+
+
+def test_the_longest_stall_is_that_of_the_survivor_that_waited_longest() -> None:
+    events = [
+        *rounds(0),
+        event("launcher", 91.3, "exit", replica_id="replica_2", first=True, signal="SIGKILL"),
+        commit("replica_0.0", 93.6, 13, 2),
+        commit("replica_1.0", 95.3, 13, 2),
+    ]
+    assert [(one.step, round(one.seconds, 3)) for one in judge(events).stalls] == [(13, 4.1)]
