@@ -60,6 +60,11 @@ class Launch:
         assert self.process.poll() is None
         return all(sum(one["contributed"] for one in self.events(group, "commit")) >= 3 for group in (0, 1))
 
+    def has_returned(self, group: int) -> bool:
+        assert self.process.poll() is None
+        started = self.events(group, "start")[-1]["time"]
+        return any(one["contributed"] and one["time"] > started for one in self.events(group, "commit"))
+
     def has_said(self, pattern: str) -> bool:
         assert self.process.poll() is None
         return bool(re.search(pattern, self.console.read_text(), re.DOTALL))
@@ -143,8 +148,10 @@ def test_torchtitan_ends_with_the_stock_jobs_weights_on_failing_storage(tmp_path
             assert min(launch.events(group, "commit")[0]["step"] for group in (0, 1)) == stopped_at + 1
             of_launcher.fault = lambda operation, path: errno.ESTALE
             os.kill(launch.events(1, "start")[-1]["pid"], signal.SIGKILL)
-            is_back = partial(launch.has_said, "replica_1 is in sync again.* 2 of 2 groups training")
-            until(is_back, 300, "the killed group did not return")
+            until(
+                partial(launch.has_said, "replica_1 is in sync again"), 300, "the killed group did not return"
+            )
+            until(partial(launch.has_returned, 1), 300, "the killed group did not contribute again")
             console = launch.stop()
         last_step = int(re.findall(r"(\d+) of 100000 steps committed", console)[-1])
         assert saved_steps(dump) == [stopped_at, last_step]

@@ -62,7 +62,7 @@ def console_of(events: list[Event], with_status: bool = False) -> list[str]:
             view.show_event(one)
         if with_status:
             view.refresh(history_of(events))
-    return [line.partition(" s  ")[2] for line in output.getvalue().splitlines()]
+    return [line.partition("  ")[2] for line in output.getvalue().splitlines()]
 
 
 def summary_of(events: list[Event]) -> str:

@@ -132,7 +132,7 @@ def test_the_console_reports_each_finding_and_repair_once():
         for one in events:
             view.show_event(one)
     assert status[-1].plain == f"d: left out because of {FAULT}"
-    assert [line.partition(" s  ")[2] for line in output.getvalue().splitlines()] == [
+    assert [line.partition("  ")[2] for line in output.getvalue().splitlines()] == [
         f"d is left out because of {FAULT}: {EVIDENCE}",
         "d fails the link tests: the launcher restarts it, since so it is",
         "d is restarted (incarnation 2)",

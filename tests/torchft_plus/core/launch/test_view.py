@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import io
 import json
+import math
+import time
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -107,6 +109,34 @@ def test_the_run_has_one_status_line_on_a_terminal_and_in_a_log(terminal: bool) 
     assert ("\x1b[" in text) == terminal
 
 
+def test_a_log_gets_a_status_a_minute_and_each_event_at_once_with_its_time_of_day() -> None:
+    output = io.StringIO()
+    began = time.mktime((2026, 3, 1, 23, 59, 0, 0, 0, -1))
+    with View(Console(file=output), steps=40) as view:
+        for second in range(180):
+            with (
+                patch("time.time", return_value=began + second),
+                patch("time.monotonic", return_value=second),
+            ):
+                view.refresh(progress() if second >= 10 else RunHistory())
+                if second == 30:
+                    view.show_event(Event("a", 0, began + 29.25, "warning", fields={"text": "careful"}))
+    assert [line.partition(",")[0] for line in output.getvalue().splitlines()] == [
+        "2026-03-01 23:59:10.000  step 7/40",
+        "2026-03-01 23:59:29.250  a: careful",
+        "2026-03-02 00:00:10.000  step 7/40",
+        "2026-03-02 00:01:10.000  step 7/40",
+    ]
+
+
+@pytest.mark.parametrize("moment", [-1e18, 1e18, math.inf, math.nan])
+def test_an_event_of_an_impossible_time_is_still_printed(moment: float) -> None:
+    output = io.StringIO()
+    with View(Console(file=output), None) as view:
+        view.show_event(Event("a", 0, moment, "warning", fields={"text": "careful"}))
+    assert output.getvalue().endswith("  a: careful\n")
+
+
 def test_only_groups_that_differ_are_named_and_many_are_counted() -> None:
     output, history = io.StringIO(), progress()
     replicas = history.progress.replicas
@@ -116,7 +146,7 @@ def test_only_groups_that_differ_are_named_and_many_are_counted() -> None:
     replicas["replica_5"] = ReplicaProgress("replica_5", Activity.LEFT, step=7, done=True)
     with View(Console(file=output, width=80), steps=None) as view:
         view.refresh(history)
-    assert output.getvalue().partition(" s  ")[2] == (
+    assert output.getvalue().partition("  ")[2] == (
         "step 7, loss 3.2500, 89 of 100 groups training; replica_5: finished at step 7;"
         " replica_90, replica_91, replica_92, replica_93 and 6 more: catching up\n"
     )
@@ -202,7 +232,7 @@ def shown(*events: Event, is_local: bool = True) -> list[str]:
             history.add(one)
             view.show_event(one)
         view.refresh(history)
-    return [line.partition(" s  ")[2] for line in output.getvalue().splitlines()]
+    return [line.partition("  ")[2] for line in output.getvalue().splitlines()]
 
 
 def commits(groups: str, tokens: str = "data_tokens") -> list[Event]:

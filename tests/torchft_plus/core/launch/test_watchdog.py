@@ -217,7 +217,7 @@ def test_if_all_groups_hang_the_launcher_warns_and_restarts_them_at_the_longer_l
     status, output = run.finish()
     assert status == 0 and [one["cause"] for one in run.events("killing")] == ["hung", "hung"], output
     assert "WARNING: No group that holds the state is making progress after step 2" in output
-    assert "0 of 2 groups training" in output and output.count("(launch.hang_timeout_s)") >= 2
+    assert output.count("(launch.hang_timeout_s)") >= 2
 
 
 def before_the_manager(tmp_path: Path, code: str) -> Launched:

@@ -7,6 +7,7 @@ import math
 import re
 import time
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, cast
@@ -42,7 +43,7 @@ from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.scheduler_messages import SchedulerMessages
 
 _REFRESH_EVERY_S = 0.5
-_PLAIN_LINE_EVERY_S = 5.0
+_PLAIN_LINE_EVERY_S = 60.0
 _MOST_MEMBERS = 8
 _MODEL_STYLE = "bold red"
 _SINGLE_STEPS = StepUnit()
@@ -272,7 +273,7 @@ class View:
         self._plan = ""
         """The last message about a trainer's steps and batch. Each group reports the same."""
         self._began = time.time()
-        self._shown_at = 0.0
+        self._shown_at = -math.inf
         self._announcer = Announcer()
         self._announced_at = 0.0
         self._skipped_step = 0
@@ -316,7 +317,7 @@ class View:
         return reason in self._refusals
 
     def say(self, text: str) -> None:
-        """Print a message with the time since the start."""
+        """Print a message with the time."""
         self._print(time.time(), text)
 
     def show_event(self, event: Event) -> None:
@@ -374,13 +375,14 @@ class View:
                 self._print(time.time(), message, _MODEL_STYLE)
         if now - self._shown_at < (_REFRESH_EVERY_S if self._live is not None else _PLAIN_LINE_EVERY_S):
             return
-        self._shown_at = now
         if self._live is not None:
+            self._shown_at = now
             status = Text("\n").join(self._status(history))
             if codes := labels_of(one.as_json() for one in known_so_far(history.record)):
                 status.append(f"\nreservations about the model: {first_few(codes)}", _MODEL_STYLE)
             self._printer.submit(partial(self._live.update, status, refresh=True), len(status))
         elif progress.step and not all(group.done for group in progress.included.values()):
+            self._shown_at = now
             self._print(time.time(), "; ".join(line.plain for line in self._status(history)))
 
     def _status(self, history: RunHistory) -> list[Text]:
@@ -437,13 +439,20 @@ class View:
             return f"left out because of {suspect.cause}"
         return replica.shown_state.value
 
+    def _time_label(self, moment: float) -> str:
+        """Return the seconds since the start on a terminal. A log gets the local date and time, as in sacct and dmesg -T."""
+        if self._live is not None:
+            return f"{max(0.0, moment - self._began):7.2f} s"
+        # An event's time comes from another host's clock, and may be out of any range.
+        return datetime.fromtimestamp(min(max(0.0, moment), time.time())).isoformat(" ", "milliseconds")
+
     def _print(self, moment: float, text: str, style: str = "") -> None:
         gap = (
             f"--- {self._dropped} messages were dropped, because the output was blocked\n"
             if self._dropped
             else ""
         )
-        line = Text(f"{gap}{max(0.0, moment - self._began):7.2f} s  {text}", style)
+        line = Text(f"{gap}{self._time_label(moment)}  {text}", style)
         is_queued = self._printer.submit(partial(self._console.print, line, soft_wrap=True), len(line))
         self._dropped = 0 if is_queued else self._dropped + 1
 
