@@ -8,7 +8,7 @@ groups:
         annotations:
           summary: "{{ $labels.job_id }} has committed no step for ten minutes: torchft-plus status shows what it is waiting for."
       - alert: TorchftPlusRunFailed
-        expr: torchft_plus_exit_code > 0
+        expr: torchft_plus_exit_code > 0 unless torchft_plus_stopped == 1
         for: 10m
         labels: {severity: critical}
         annotations:

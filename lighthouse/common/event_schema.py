@@ -273,6 +273,7 @@ LIGHTHOUSE_EVENTS: Mapping[str, Fields] = {
         "hosts": list,
         "partners": list,
         "failures": int,
+        "broken_quorums": int | None,
         "proven": bool,
         "alone": bool,
         "others_hold_state": bool,
@@ -338,7 +339,7 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
     "zygote": {"pid": int | None, "state": str, "reason": str},
     "notice": {"host": str, "seconds": _NUMBER},
     "migration": {"replica_id": str, "state": str, "text": str},
-    "moved": {"replica_id": str, "left": str, "host": str, "reason": str},
+    "moved": {"replica_id": str, "left": str, "host": str, "reason": str, "excluded": bool | None},
     "exit": {
         "replica_id": str,
         "status": int,
@@ -391,6 +392,10 @@ LAUNCHER_EVENTS: Mapping[str, Fields] = {
         "signal": int,
         "abandoned": str | None,
         "lost_output": str | None,
+        # An operator, a signal or the deadline has ended the run.
+        "requested": bool | None,
+        # That, and its last step is saved.
+        "stopped": bool | None,
         "exit_code": int,
         "unfired": _LIST | None,
         "reservations": _LIST | None,

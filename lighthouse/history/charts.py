@@ -117,6 +117,10 @@ class Charts:
         """The run's seconds by cause."""
         self.tokens = 0.0
         self.loss: float | None = None
+        self.grad_norm: Event | None = None
+        """The newest event ``metrics``."""
+        self.validation: Event | None = None
+        """The newest event ``validated``."""
         self.groups: defaultdict[str, GroupChart] = defaultdict(GroupChart)
         self.host_failures: Counter[str] = Counter()
         self.host_delays_s: defaultdict[str, float] = defaultdict(float)
@@ -181,6 +185,10 @@ class Charts:
             self.loss = event.number("value")
             self._loss_sum += self.loss
             self._loss_count += 1
+        elif event.kind == "metrics":
+            self.grad_norm = event
+        elif event.kind == "validated":
+            self.validation = event
         elif event.kind == "busy":
             self._trouble = "saving or validating"
         elif event.kind == "host" and event.text("state") == "lost":

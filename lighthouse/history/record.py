@@ -98,7 +98,8 @@ class RunRecord:
         self.forked_steps: deque[int] = deque(maxlen=KEPT)
         self.total_losses: deque[str] = deque(maxlen=KEPT)
         self.unrepaired_losses = 0
-        """The total losses after which the job did not resume by itself, or with steps that may differ."""
+        """The total losses after which the job did not resume by itself, or with steps that may differ. One that has
+        undone no step does not count."""
         self.autosave_folders: deque[Event] = deque(maxlen=KEPT)
         """The ``autosaving`` events."""
         self._autoresumed_step: int | None = None
@@ -138,6 +139,8 @@ class RunRecord:
         self._began: float | None = None
         self.open_loss: tuple[int, int] | None = None
         """From a total loss until the next quorum: the last step before it, and the lost steps counted so far."""
+        self._has_heard_no_loss = False
+        """The Lighthouse has counted the steps that the last total loss has undone, and found none."""
         self._committed: dict[str, int] = {}
         """The last step that each group has committed."""
         self._left_after: dict[str, int] = {}
@@ -208,6 +211,7 @@ class RunRecord:
                 self.step = max(self.step, event.integer("step"))
             case "announce" if event.text("cause") == "total_loss":
                 self._total_loss(event.text("text"), event.integer("lost_steps"))
+                self._has_heard_no_loss = event.fields.get("lost_steps") == 0
             case "quorum" if event.fields.get("reload") and "lighthouse" not in self._writers:
                 self._reload(event)
             case "autoresumed":
@@ -366,10 +370,11 @@ class RunRecord:
         if self.open_loss is not None:
             (step, counted), self.open_loss = self.open_loss, None
             self.step = max(self.step, base_step)
-            if counted == 0 and base_step == step and self._have_all_left_at(step):
-                # The Lighthouse was away while the groups saved and left, so it could not tell that from a failure.
-                self.total_losses.pop()
+            if self._has_heard_no_loss and counted == 0 and base_step >= step:
                 self.unrepaired_losses -= 1
+                # The Lighthouse cannot recognise an orderly exit that it has missed, or that ends an earlier launch.
+                if self._have_all_left_at(step) or (self.has_launcher and self.last_commit is None):
+                    self.total_losses.pop()
                 return
             self.unrepaired_losses -= base_step == self._autoresumed_step
             if base_step < self.saves.resumable.step:

@@ -11,6 +11,7 @@ from typing import Any
 
 from lighthouse.core.forming import natural
 from lighthouse.history.charts import USEFUL, Charts, GroupChart, Point
+from lighthouse.history.event import Event
 from lighthouse.history.marks import KEPT, Mark
 from lighthouse.history.model_reservations import known_so_far
 from lighthouse.history.progress import CONNECTED, Activity, ReplicaProgress
@@ -68,6 +69,7 @@ def report_of(
     nodes = history.record.nodes
     tokens = charts.recent[-1].tokens / max(1, charts.recent[-1].members) if charts.recent else 0.0
     communicator_failures = list(history.record.communicator_failures.recent)
+    returning = set[str]() if is_over else replicas.keys() - history.ended_groups
     report: dict[str, Any] = {
         "schema": SCHEMA,
         "job_id": job_id,
@@ -75,6 +77,7 @@ def report_of(
         "time": now_s,
         "state": "finished" if summary.finished else "ended" if is_over else "running",
         "exit_code": summary.exit_code if is_over else None,
+        "stopped": summary.stopped,
         "waiting": waiting,
         "replicas": sum(not replica.removed for replica in replicas.values()),
         "max_replicas": (history.description and history.description.integer("max_replicas")) or None,
@@ -82,6 +85,9 @@ def report_of(
         "steps_wanted": summary.steps_wanted,
         "steps_per_commit": summary.steps_per_commit,
         "loss": _finite(charts.loss),
+        "grad_norm": _reading(charts.grad_norm, "grad_norm"),
+        "validation_loss": _reading(charts.validation, "loss"),
+        "checkpoint": _checkpoint(history),
         "tokens": _finite(charts.tokens),
         **rates,
         "eta_s": _finite(history.eta_s(now_s)),
@@ -95,10 +101,13 @@ def report_of(
         "nodes": {host: node for host, node in nodes.names.items() if nodes.label(host) != host},
         "suspects": [_suspect(one) for one in suspects.current.values()],
         "failure_count": summary.failure_count,
-        "failures": [_failure(recent) for recent in summary.failures[-LAST_FAILURES:]],
+        "failures": [
+            _failure(recent, recent.healed, recent.replica_id in returning)
+            for recent in summary.failures[-LAST_FAILURES:]
+        ],
         "communicator_failure_count": summary.communicator_failure_count,
         "communicator_failures": [
-            _failure(recent) | {"healed": recent.after("continued") is not None}
+            _failure(recent, recent.after("continued") is not None, not is_over)
             for recent in communicator_failures[-LAST_FAILURES:]
         ],
         "stacks": [
@@ -233,11 +242,22 @@ def _suspect(suspect: Suspect) -> dict[str, Any]:
     return fields | {"text": suspect.text}
 
 
-def _failure(failure: Failure) -> dict[str, Any]:
+def _failure(failure: Failure, is_healed: bool, may_recover: bool) -> dict[str, Any]:
     moments = [
         asdict(moment) | {"label": moment.label, "detail": moment.detail} for moment in failure.moments
     ]
-    return asdict(failure) | {"healed": failure.healed, "moments": moments}
+    is_recovering = may_recover and not (is_healed or failure.failed_again)
+    return asdict(failure) | {"healed": is_healed, "recovering": is_recovering, "moments": moments}
+
+
+def _reading(event: Event | None, name: str) -> dict[str, float | None] | None:
+    return event and {"step": event.integer("step"), "value": _finite(event.number(name))}
+
+
+def _checkpoint(history: RunHistory) -> dict[str, float] | None:
+    """Return the newest checkpoint that this launch has written, and from which training can resume."""
+    newest = next(iter(history.record.saves.resumable.checkpoints), None)
+    return newest and {"step": history.record.unit.steps(newest.commit), "time": newest.time}
 
 
 def _hosts(charts: Charts, network_faults: Counter[str]) -> list[dict[str, Any]]:

@@ -21,6 +21,7 @@ class Written:
     name: str
     path: str
     """The path or URL where its writer has put it. Empty if the log does not say."""
+    time: float
 
     def is_named_in(self, description: str) -> bool:
         """Return whether ``description`` is the path of this checkpoint or of one of its files. It may be relative."""

@@ -31,6 +31,8 @@ class RunHistory:
         self.over: Event | None = None
         self.scale: Event | None = None
         """The newest ``scale`` event."""
+        self.ended_groups: tuple[str, ...] = ()
+        """The groups that the launcher does not start again."""
         self.fixed_split = ""
         """Why the data cannot follow another number of groups, if a loader has said so."""
         self.needed_groups = 0
@@ -104,6 +106,7 @@ class RunHistory:
                 over.integer("status"),
                 over.text("abandoned"),
                 over.text("lost_output"),
+                bool(over.fields.get("requested")),
             )
         if self.record.has_launcher:
             return None
@@ -124,7 +127,7 @@ class RunHistory:
             return End(False, self.gave_up, self.gave_up_status)
         reasons = ["an operator stopped the run"] if progress.stopped else []
         reasons += [f"{', '.join(replica.replica_id for replica in failed)} failed"] if failed else []
-        return End(False, "; ".join(reasons) or "all groups have left", status)
+        return End(False, "; ".join(reasons) or "all groups have left", status, requested=not failed)
 
     def summary(self, end: End | None = None, signal: int = 0, ended_at: float = 0.0) -> Summary:
         """Return the summary and verdict. ``end`` defaults to the end that the events show. See ``summarise``."""
@@ -144,6 +147,7 @@ class RunHistory:
             end is None and self.over is not None
         ):  # The launcher has also seen what is rotated out of the logs.
             summary.exit_code = self.over.integer("exit_code")
+            summary.stopped = bool(self.over.fields.get("stopped"))
             if "reservations" in self.over.fields:
                 summary.set_reservations(reservations_in(self.over))
             else:
@@ -165,6 +169,7 @@ class RunHistory:
     def _of_launcher(self, event: Event) -> None:
         if event.kind == "run":
             self.description, self.over, self._hosts = event, None, dict.fromkeys(event.texts("hosts"))
+            self.ended_groups = ()
             for name in event.texts("groups"):
                 self._add_group(name)
         elif event.kind == "scale":
@@ -176,6 +181,8 @@ class RunHistory:
             self._hosts[event.text("host")] = None
         elif event.kind == "host" and event.text("state") == "released":
             self._hosts.pop(event.text("host"), None)
+        elif event.kind == "groups_ended":
+            self.ended_groups = event.texts("groups")
         elif event.kind == "over":
             self.over = event
         elif event.kind == "spawn" and event.subject in self.progress.replicas:

@@ -74,7 +74,7 @@ class Saves:
             return
         save = self._saves.setdefault(key, _Save(event.integer("commit", -1)))
         if event.kind == "saved" and event.fields.get("resumable", True) and save.commit >= 0:
-            self.resumable.add(Written(save.commit, *key, event.text("path")))
+            self.resumable.add(Written(save.commit, *key, event.text("path"), event.time))
         save.last |= bool(event.fields.get("last"))
         save.best |= bool(event.fields.get("best"))
         save.periodic |= bool(event.fields.get("periodic"))

@@ -39,6 +39,7 @@ class _Shortage:
     since: float
     """When the groups last did useful work."""
     departed_at: float
+    """When the last group departed, or had completed the save with which it left."""
     too_few: str
     """Describes the shortage if some groups were still present."""
     is_intended: bool
@@ -67,6 +68,11 @@ class Standstills:
         self._needed = 1
         self._has_launcher = False
         self._is_ending = False
+        """Since the last commit, a script has reached its end, or a group was asked to stop."""
+        self._asked_to_leave: set[str] = set()
+        """Such a group completes its step first, so this outlasts a commit."""
+        self._leavers: set[str] = set()
+        """The groups that have left in order since the last commit, before any shortage. They may still be saving."""
         self._last_commit: Event | None = None
         self._was_working = False
         """Since the last commit, a group has been busy with something other than a step."""
@@ -84,6 +90,10 @@ class Standstills:
             were_present = len(self._present)
             self._follow_presence(event)
             self._note_shortage(event, were_present)
+
+    def ongoing(self, now_s: float) -> Standstill | None:
+        """Return the standstill that has not ended by this Unix time, unless it is too short to be certain."""
+        return next(iter(self._at_end(now_s)), None)
 
     def listed(self, unfinished_at: float | None) -> list[Standstill]:
         """Return the recent standstills in order. For a run that has not finished, pass the time of its end."""
@@ -107,10 +117,16 @@ class Standstills:
 
     def _follow_intent(self, event: Event) -> None:
         self._has_launcher |= event.replica_id == "launcher"
-        is_done = event.kind == "end" and bool(event.fields.get("done"))
-        is_stop = event.kind == "stopping" or (event.kind == "ordered" and event.text("order") == "stop")
-        if is_done or is_stop:
+        if event.kind == "end" and event.fields.get("done"):
             self._is_ending = True
+        elif event.kind == "stopping" or (event.kind == "ordered" and event.text("order") == "stop"):
+            self._is_ending = True
+            self._asked_to_leave.add(event.subject)
+        elif event.kind in ("spawn", "start"):
+            self._asked_to_leave.discard(event.subject)
+            self._leavers.discard(event.subject)
+        elif event.kind == "left" and self._shortage is None:
+            self._leavers.add(event.subject)
         elif event.kind in ("busy", "phase"):
             self._was_working = True
 
@@ -157,7 +173,8 @@ class Standstills:
             # An evaluation or a checkpoint before the groups' departure is no part of the standstill.
             since = event.time if self._was_working else self._last_commit.time
             too_few = f"only {present} of the {self._needed} groups that a step needs remained"
-            self._shortage = _Shortage(since, event.time, too_few if present else "", self._is_ending)
+            is_intended = self._is_ending or event.subject in self._asked_to_leave
+            self._shortage = _Shortage(since, event.time, too_few if present else "", is_intended)
             self._shortage.failures = self._absences.open_failures()
             self._shortage.why_queued = self._nodes.why_lacking(())
         if (shortage := self._shortage) is None:
@@ -168,6 +185,8 @@ class Standstills:
             shortage.is_intended = True
         elif event.kind == "spawn":
             shortage.is_intended = False
+        elif event.kind in ("saved", "end", "exit") and event.subject in self._leavers:
+            shortage.departed_at = max(shortage.departed_at, event.time)
         # A later failure of a group replaces its first one in ``absences``.
         if (failure := self._absences.open_failure(event.subject)) is not None:
             shortage.failures.setdefault(event.subject, failure)
@@ -182,6 +201,7 @@ class Standstills:
             self._last_commit = commit
             self._shortage = None
             self._is_ending = False
+            self._leavers.clear()
             self._was_working = False
             self._with_successor = self._succeeded()
         if commit.did_its_part:

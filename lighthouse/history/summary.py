@@ -23,6 +23,7 @@ from lighthouse.history.timeline import Failure
 
 SUMMARY_FORMAT = 1
 """The ``format`` field of summary.json. New fields do not change it."""
+NO_STEP_LOST = "all groups were lost at once, but no committed step is known to be lost"
 
 
 class ExitCode(IntEnum):
@@ -38,6 +39,8 @@ class ExitCode(IntEnum):
     OUT_OF_DATA = 7
     NOT_SAVED = 8
     MODEL_DIFFERS = exit_status.MODEL_DIFFERS
+    STOPPED = 10
+    """Not 0, because what follows ``run &&`` or depends on the job needs a finished model."""
     TRY_AGAIN = exit_status.TRY_AGAIN
 
 
@@ -61,6 +64,8 @@ class End:
     """The groups that were given up in a run that finished, separated by commas."""
     lost_output: str = ""
     """Why the output of a run that finished may be missing."""
+    requested: bool = False
+    """An operator, a signal or ``launch.deadline_s`` has ended the run, and not a failure."""
 
 
 @dataclass(slots=True)
@@ -130,6 +135,8 @@ class Summary:
     """The code of the difference from the stock job that the run has stopped for, instead of training it."""
     unaccepted: list[str] = field(default_factory=list[str])
     """The codes of the known differences in the model that the user has not accepted. Any rules out status 0."""
+    stopped: bool = False
+    """The run has ended early on request, and its last step is saved."""
 
     @property
     def is_refused_start(self) -> bool:
@@ -231,6 +238,7 @@ def summarise(
         [*recorded(record, is_over=True), *of_standstills, *_of_the_end(summary, record)]
     )
     summary.unaccepted = _unaccepted(summary, record)
+    summary.stopped = _is_good_stop(summary, end, record)
     summary.exit_code = 128 + signal if signal else _exit_code(summary, end, record)
     return summary
 
@@ -266,7 +274,8 @@ def _with_cause(stall: Stall, stragglers: Stragglers) -> Stall:
 
 def _of_the_end(summary: Summary, record: RunRecord) -> Iterator[Reservation]:
     if summary.total_losses and not record.unrepaired_losses:
-        yield Reservation(Code.STEPS_RECOMPUTED, "steps were computed again after a total loss")
+        text = "steps were computed again after a total loss"
+        yield Reservation(Code.STEPS_RECOMPUTED, text if summary.rolled_back_step_count else NO_STEP_LOST)
     for name, seconds in summary.stragglers.items():
         yield Reservation(Code.SLOW_GROUP, f"{name} kept the others waiting for {seconds:.1f} s")
     if summary.finished and summary.steps and record.last_commit is None and not record.unseen_events:
@@ -313,6 +322,19 @@ def _were_only_kept_out(abandoned: str, record: RunRecord) -> bool:
     return is_constant and _names(abandoned) <= set(record.kept_out)
 
 
+def _have_replicas_differed(summary: Summary) -> bool:
+    is_unhealed = any(divergence.outcome != "heal" for divergence in summary.divergences)
+    return is_unhealed or bool(summary.digests.unequal or summary.forked_steps)
+
+
+def _is_good_stop(summary: Summary, end: End, record: RunRecord) -> bool:
+    """Return whether the run was asked to stop, and the next launch can continue from its last step."""
+    if not end.requested or end.finished or end.status or summary.lost_folder:
+        return False
+    is_saved = summary.saved_step == summary.steps and not record.unsaved
+    return is_saved and not _have_replicas_differed(summary)
+
+
 def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
     if end.status == exit_status.TRY_AGAIN:
         return ExitCode.TRY_AGAIN
@@ -320,10 +342,11 @@ def _exit_code(summary: Summary, end: End, record: RunRecord) -> int:
         return BY_TRAINER.get(end.status, ExitCode.NOT_FINISHED)
     if end.lost_output:
         return ExitCode.NOT_SAVED
+    if summary.stopped:
+        return ExitCode.STOPPED
     if not summary.finished or (end.abandoned and not _were_only_kept_out(end.abandoned, record)):
         return ExitCode.NOT_FINISHED
-    differ = any(divergence.outcome != "heal" for divergence in summary.divergences)
-    if not summary.digests.good or summary.forked_steps or differ:
+    if not summary.digests.good or _have_replicas_differed(summary):
         return ExitCode.REPLICAS_DIFFER
     if record.unsaved:
         return ExitCode.NOT_SAVED

@@ -30,6 +30,12 @@ _OF_THE_RUN = {
     "divergence_count": ("divergences_total", "Times that replicas were found to differ."),
     "unseen_event_count": ("unseen_events_total", "Events that were dropped in transit."),
 }
+_READINGS = {
+    ("grad_norm", "value"): ("gradient_norm", "The last gradient norm that the trainer has logged."),
+    ("validation_loss", "value"): ("validation_loss", "The last validation loss."),
+    ("checkpoint", "step"): ("checkpoint_step", "The training step of the newest checkpoint."),
+    ("checkpoint", "time"): ("checkpoint_timestamp_seconds", "When the newest checkpoint was written."),
+}
 _OF_A_GROUP = {
     "step": ("group_step", "The last step that the group has committed."),
     "restarts": ("group_restarts_total", "Restarts of the group."),
@@ -66,10 +72,18 @@ class _Reports(Collector):
         ]
         for key, (name, text) in _OF_THE_RUN.items():
             yield _family(name, text, [], [([job], report[key]) for job, report in reports])
+        for (key, part), (name, text) in _READINGS.items():
+            yield _family(
+                name, text, [], [([job], report[key] and report[key][part]) for job, report in reports]
+            )
         for key, (name, text) in _OF_A_GROUP.items():
             yield _family(name, text, ["replica_id"], [(labels, group[key]) for labels, group in groups])
         running = [([job], report["state"] == "running") for job, report in reports]
         yield _family("running", "1 until the run has ended.", [], [*running])
+        stopped = [([job], report["stopped"]) for job, report in reports]
+        yield _family(
+            "stopped", "1 if the run has ended on request, with its last step saved.", [], [*stopped]
+        )
         codes = [([job], report["exit_code"] or 0) for job, report in reports]
         yield _family("exit_code", "The exit status of a run that has ended, and 0 until then.", [], [*codes])
         training = [(labels, group["state"] == Activity.TRAINING.value) for labels, group in groups]

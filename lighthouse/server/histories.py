@@ -101,10 +101,10 @@ class JobHistory:
                 logger.warning("%s", wire.shorten(crash_message(event)))
             elif process is None and event.kind == "answer":
                 self.scale_orders.answered(event)
-            if event.kind == "run":
-                self._describe(event)
             elif process is None and event.kind == "groups_ended":
                 self.ended_groups = event.texts("groups")
+            if event.kind == "run":
+                self._describe(event)
             elif process is None or self._newest.get(process.replica_id, process) == process:
                 self._hold(replace(event, time=sender.local_time(event)))
 

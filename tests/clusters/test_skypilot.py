@@ -271,7 +271,6 @@ def test_without_a_shared_folder_the_groups_save_for_the_next_launcher(network, 
     run.order_end()
     status = job.end()
     summary = json.loads((run.folder / "summary.json").read_text())
-    # If the old ranks have reached the new Lighthouse, that counts their exit as a total loss without lost steps.
-    assert (status, summary["failures"]) == (4 if summary["total_losses"] else 0, [])
+    assert (status, summary["failures"], summary["total_losses"]) == (0, [], [])
     [log] = job.home("group-0").glob("run/*/hosts/host-0-0/events/replica_0.0.jsonl")
     assert [event["step"] for event in read_events(log, "commit")] == list(range(1, summary["steps"] + 1))

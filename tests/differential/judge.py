@@ -21,8 +21,8 @@ ROUNDED_ATTENTION_TOLERANCE = 1e-3
 TALLY_TOLERANCE = 0.05
 """Relative to each value of ``jobs/tally.py``. Rounding reaches those only through the clipping and the penalty."""
 _STATUSES = {
-    "stop": [1, 0],
-    "stop_in_hang": [1, 0],
+    "stop": [10, 0],
+    "stop_in_hang": [10, 0],
     "time_limit": [128 + signal.SIGUSR1, 0],
     "sigterm": [128 + signal.SIGTERM, 0],
     "total_loss": [4],
@@ -93,7 +93,7 @@ def status(case, stock, ours):
     statuses = [one.status for one in ours.launches]
     expected = [0] if case.has(fault="total_loss", asks_to_resume=False) else _STATUSES.get(case.fault, [0])
     if case.windows != "none":
-        expected = [1, 128 + signal.SIGUSR1, 4]
+        expected = [10, 128 + signal.SIGUSR1, 4]
     for defect in known_for(case):
         expected = [*expected[:-1], defect.status]
     return statuses != expected and f"the launches ended with {statuses} instead of {expected}"

@@ -48,12 +48,15 @@ def stop_after_the_return(
         until(has_returned, 600, "no group was killed and returned")
         stop = ["python", forks.LAUNCHER, "stop", "--address", str(folder), "--yes"]
         forks.run(stop, preload=preload, check=True, timeout=60, **options)
-        assert launcher.wait(180) == 1
+        status = launcher.wait(180)
     finally:
         launcher.kill()
         launcher.wait()
         print(output.read_text()[-9000:])
     summary = json.loads((folder / "summary.json").read_text())
+    assert status == (
+        10 if summary["saved_step"] == summary["steps"] else 1
+    )  # Some files have no checkpoints.
     assert "operator" in summary["reason"] and summary["lost_steps"] == []
     assert summary["digests"]["compared"] >= digests and summary["digests"]["unequal"] == 0
     assert [failure["healed"] for failure in summary["failures"]] == [True]

@@ -134,7 +134,7 @@ def test_the_verdict_of_a_stopped_run_knows_the_save_that_follows_the_leave(run,
     monkeypatch.setattr(closing_verdict, "EVENTS_SETTLE_S", EVENTS_SETTLE_S)
     assert printed(run.address, has_finished=False)[-2:] == [
         "The checkpoint of step 1 is on disk, so no step is lost.",
-        "Verdict: the run did not finish.",
+        "Verdict: the run was stopped, and can continue from step 1.",
     ]
 
 

@@ -67,7 +67,8 @@ def test_all_messages_agree_on_what_a_total_loss_has_cost(lost):
     lines = summary_lines(history.summary(End(True, "")))
     told = f"training resumes from step {80 - 20 * lost}, {20 * lost} steps are lost"
     assert f"TOTAL LOSS: {told}." in lines and history.charts.decisions[0][1].endswith(told)
-    assert lines[-1].startswith("Exit status 4") and ("steps were lost" in lines[-1]) == bool(lost)
+    assert lines[-1].startswith("Exit status 4: steps were lost" if lost else "Exit status 0")
+    assert ("no committed step is known to be lost" in lines[-1]) == (not lost)
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from lighthouse.history.report import report_of
 from lighthouse.history.run import RunHistory
 from lighthouse.history.summary import End
 from lighthouse.history.summary_text import summary_lines
+from lighthouse.page.metrics import exposition
 from torchft_plus.core.launch.display.view import View
 from torchft_plus.tools.commands.watching import _glance
 
@@ -195,3 +196,40 @@ def test_one_step_is_singular() -> None:
     run.add("a", "schedule", steps=1, batches=1)
     assert "training for 1 step with a global batch of 1 batch\n" in run.console()
     assert run.summary(End(True, "")).startswith("Run finished: 1 step committed")
+
+
+@pytest.mark.parametrize("window", [1, 20])
+def test_the_last_checkpoint_and_the_trainers_figures_are_shown(window: int) -> None:
+    run = Run(steps_per_commit=window)
+    assert [report_of(run.history)[key] for key in ("checkpoint", "grad_norm", "validation_loss")] == [
+        None
+    ] * 3
+    run.add("a", "saved", step=2 * window, commit=2, name="good")
+    saved_at = run.events[-1].time
+    run.add("a", "saved", step=3 * window, commit=3, name="only the weights", resumable=False)
+    run.add("b", "validated", step=2, loss=2.5)
+    run.add("a", "metrics", step=2, grad_norm=9.0)
+    run.add("b", "metrics", step=3, grad_norm=1.5)
+    report = report_of(run.history, "job", now_s=saved_at + 30)
+    assert report["checkpoint"] == {"step": 2 * window, "time": saved_at}
+    assert (
+        f"validation loss 2.5 at step 2; grad norm 1.5 at step 3; checkpoint of step {2 * window}, 30.0 s ago"
+        in _glance(report)
+    )
+    metrics = exposition([report]).decode()
+    for name, value in (("gradient_norm", 1.5), ("validation_loss", 2.5), ("checkpoint_step", 2.0 * window)):
+        assert f'torchft_plus_{name}{{job_id="job"}} {value}' in metrics
+
+    run.add("a", "metrics", step=4, grad_norm=float("nan"))
+    assert "grad norm not finite at step 4" in _glance(report_of(run.history))
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "is_recovering"),
+    [("standby", {}, True), ("groups_ended", {"groups": ["b"]}, False), ("over", {"exit_code": 1}, False)],
+)
+def test_a_group_is_recovering_until_it_is_given_up(kind: str, fields: Any, is_recovering: bool) -> None:
+    run = Run()
+    run.kill("b")
+    run.add("launcher", kind, **fields)
+    assert [one["recovering"] for one in report_of(run.history)["failures"]] == [is_recovering]

@@ -258,7 +258,7 @@ def test_a_run_that_was_given_up_without_a_launcher_says_why_and_what_is_saved()
     assert report["summary"][-2] == "The checkpoint of step 9 is on disk, so no step is lost."
 
     again = [event("a", 20, "start"), event("a", 21, "quorum"), event("a", 22, "end", step=9, done=False)]
-    assert report_of(history_of(given_up, again))["exit_code"] == 1
+    assert report_of(history_of(given_up, again))["exit_code"] == 10
 
 
 def test_a_stopped_run_without_a_launcher_has_ended():

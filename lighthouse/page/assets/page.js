@@ -25,14 +25,19 @@ function drawVerdict(report) {
     }
   }
   verdict.hidden = !sentences.length;
-  verdict.className = report.exit_code || known.length ? "bad" : suspected.length || report.reservations?.length ? "busy" : "good";
+  verdict.className = (report.exit_code && !report.stopped) || known.length ? "bad" : suspected.length || report.reservations?.length ? "busy" : "good";
   update(verdict, sentences.join(" "));
 }
+
+const remark = (text) => element("div", { class: "faint" }, text);
+const readingParts = ({ step, value }) => [value === null ? "not finite" : number(value), remark(`at step ${count(step)}`)];
 
 function drawGlance(report) {
   const training = report.groups.filter((group) => group.state === "training").length;
   const busy = report.groups.filter((group) => group.state === "busy").length;
   const [label, active] = busy && !training ? ["Groups busy", busy] : ["Groups training", training];
+  const { checkpoint, grad_norm: norm, validation_loss: validation } = report;
+  const age = checkpoint && (report.state === "running" ? `${duration(Math.max(0, report.time - checkpoint.time))} ago` : clock(checkpoint.time));
   const figures = {
     "Steps committed": count(report.training_steps) + (report.training_steps_wanted ? ` / ${count(report.training_steps_wanted)}` : ""),
     [label]: report.state === "running" ? `${count(active)} / ${count(report.groups.length)}` : "–",
@@ -41,9 +46,12 @@ function drawGlance(report) {
     "Goodput now": report.state === "running" ? percent(report.goodput_now) : "–",
     "Goodput of the run": percent(report.goodput),
     "Loss": number(report.loss),
+    ...(validation && { "Validation loss": readingParts(validation) }),
+    ...(norm && { "Gradient norm": readingParts(norm) }),
+    "Last checkpoint": checkpoint ? [`step ${count(checkpoint.step)}`, remark(age)] : "–",
     ...(report.state === "running" ? { "Time left": duration(report.eta_s) } : { "Run time": duration(report.time - report.began) }),
   };
-  const items = Object.entries(figures).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value)));
+  const items = Object.entries(figures).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, ...[value].flat())));
   update(byId("glance"), ...items);
 }
 
@@ -117,7 +125,8 @@ function failureDetails(failure, index) {
     bar(Math.max(0, moments[place - 1]?.after_s ?? 0) / whole, Math.max(0, moment.after_s) / whole),
   ]));
   const last = moments.find((moment) => moment.name in RECOVERIES);
-  const end = last ? `${RECOVERIES[last.name]} after ${duration(last.after_s)}` : failure.failed_again ? "failed again" : "not recovered";
+  const unhealed = failure.recovering ? "recovering" : failure.failed_again ? "failed again" : "not recovered";
+  const end = last ? `${RECOVERIES[last.name]} after ${duration(last.after_s)}` : unhealed;
   const commit = view.report.steps_per_commit > 1 ? "window" : "step";
   const gap = failure.gap_s === null ? "" : `; the survivors' longest ${commit} took ${duration(failure.gap_s)}`;
   const title = `${clock(failure.time)} ${failure.what} after step ${count(failure.training_step)}: ${end}${gap}`;
@@ -164,7 +173,7 @@ function draw() {
   if (!report?.began) return setStatus("No run has started yet.");
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
   const waiting = report.waiting && report.state === "running" ? `; the Lighthouse is waiting ${report.waiting}` : "";
-  setStatus(`${report.job_id || "The run"}: ${report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
+  setStatus(`${report.job_id || "The run"}: ${report.stopped ? "stopped" : report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
   for (const part of [drawVerdict, drawGlance, drawCurves, drawStacks, drawGroups, drawWorkers, drawBands, drawLists]) part(report);
 }
 

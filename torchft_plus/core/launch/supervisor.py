@@ -166,6 +166,8 @@ class Supervisor:
         self._signals = StopSignals()
         self._kill_at_s: float | None = None
         """Once ``launch.deadline_s`` has passed: when the groups that are left are killed. Infinite once they were."""
+        self._is_stop_requested = history.progress.stopped
+        """Whether an operator, a signal or the deadline has begun the run's end, and not a failure."""
         self._end: End | None = None
         """How the run has ended, which ends the loop. It is the policy's last effect, unless ``_leaves_ranks``."""
         self._leaves_ranks = False
@@ -672,7 +674,7 @@ class Supervisor:
         if order == "drain":
             self._decide(Drained(incarnation.replica_id), now_s)
         elif not self._state.policy.groups[incarnation.replica_id].incarnation.departs(Departure.SAVES):
-            self._stop_once("An operator has stopped the run.", now_s)
+            self._stop_once("An operator has stopped the run.", now_s, is_requested=True)
 
     def _take_link_test(self, event: Event, now_s: float) -> None:
         """Pass on the result of a link test, if it concerns a group's current incarnation."""
@@ -709,6 +711,7 @@ class Supervisor:
             self._leaves_ranks = True
         else:
             if not self._state.policy.is_stopping:  # A second request would kill the groups.
+                self._is_stop_requested = True
                 self._decide(StopRequested(f"{name}: stopping the run."), now_s)
             # Another signal may come from a scheduler, where nobody has a keyboard.
             advice = " Press Ctrl-C again to kill them." if name == "SIGINT" else ""
@@ -723,7 +726,7 @@ class Supervisor:
             table = self._run.fault_tolerance
             saving_s = table.busy_timeout_ms / 1000 if table.checkpoint_on_sigterm else 0.0
             self._kill_at_s = now_s + self._run.launch.stop_grace_s + saving_s
-            self._stop_once(reason, now_s)
+            self._stop_once(reason, now_s, is_requested=True)
         elif self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = math.inf
             self._decide(StopRequested(f"{reason} The groups that are left are killed."), now_s)
@@ -736,8 +739,9 @@ class Supervisor:
             incarnation.made_to_leave = True
         self._stop_once(self._job_end.reason_without_quorum, now_s)
 
-    def _stop_once(self, reason: str, now_s: float) -> None:
+    def _stop_once(self, reason: str, now_s: float, is_requested: bool = False) -> None:
         if not (self._state.policy.is_stopping or self._signals.first):
+            self._is_stop_requested = is_requested
             self._decide(StopRequested(reason), now_s)
 
     # --- the verdict, and shutdown --------------------------------------------------------------------------
@@ -762,6 +766,7 @@ class Supervisor:
         if self._leaves_ranks:  # The groups keep their state, so it does not matter what is on disk.
             summary = self._history.summary(end, stopped_by, ended_at=time.time())
             return replace(summary, saved_step=None, stock_comparison=None)
+        end = replace(end, requested=self._is_stop_requested)
         self._backlog.work(math.inf)
         self._poll(self._clock.now_s())
         if not end.finished:
@@ -779,6 +784,7 @@ class Supervisor:
             **asdict(end),
             signal=stopped_by,
             exit_code=summary.exit_code,
+            stopped=summary.stopped,
             unfired=unfired,
             reservations=summary.reservations,
             reservation_codes=[one.code.value for one in summary.coded_reservations],

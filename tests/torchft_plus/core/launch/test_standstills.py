@@ -8,7 +8,7 @@ import pytest
 from test_summary import KILLED, commit, digest, event, judge, summary_of
 
 from lighthouse.history.event import Event
-from lighthouse.history.summary import End, Summary
+from lighthouse.history.summary import NO_STEP_LOST, End, Summary
 from lighthouse.history.summary_text import summary_lines
 
 BOTH = ("a", "b")
@@ -97,20 +97,31 @@ def test_too_few_groups_for_the_lighthouses_min_replicas() -> None:
 
 
 @pytest.mark.parametrize(
-    ("end_of_b", "base_step", "status"), [(leaves, 10, 0), (leaves, 8, 4), (is_killed, 10, 4)]
+    ("end_of_b", "base_step", "status"),
+    [(leaves, 10, 0), (leaves, 8, 4), (is_killed, 10, 0), (is_killed, 9, 4)],
 )
 def test_groups_that_saved_and_left_without_a_lighthouse_have_lost_nothing(
     end_of_b, base_step, status
 ) -> None:
-    """A killed group may have committed a step that no log shows."""
+    """A killed group may have committed a step that no log shows, so that total loss is still reported."""
     events = [*training(), *leaves("a", 110.1), *end_of_b("b", 110.1), *restarts("a", 130)]
     events += restarts("b", 130)
     events.append(event("lighthouse", 139, "announce", cause="total_loss", lost_steps=0, text="total loss"))
     events.append(event("lighthouse", 139.1, "formed", quorum_id=2, base_step=base_step))
     summary = judge([*events, *steps(base_step + 1, 12, 141, 2)])
     assert summary.exit_code == status
-    assert bool(summary.total_losses) == (status != 0)
+    assert bool(summary.total_losses) == (status != 0 or end_of_b is is_killed)
+    assert (NO_STEP_LOST in summary.reservations) == (status == 0 and end_of_b is is_killed)
     assert texts(summary) or status
+
+
+@pytest.mark.parametrize(("counted", "status"), [({"lost_steps": 0}, 0), ({"lost_steps": 2}, 4), ({}, 4)])
+def test_the_exit_of_an_earlier_launchers_groups_is_a_loss_unless_they_have_saved(counted, status) -> None:
+    events = [*restarts("a", 130), *restarts("b", 130)]
+    events.append(event("lighthouse", 139, "announce", cause="total_loss", text="total loss", **counted))
+    events.append(event("lighthouse", 139.1, "formed", quorum_id=2, base_step=8))
+    summary = judge([*events, *steps(9, 10, 141, 2)])
+    assert (summary.exit_code, bool(summary.total_losses)) == (status, status != 0)
 
 
 def test_too_few_groups_for_a_loader_that_waits_for_all() -> None:
@@ -189,6 +200,15 @@ def test_an_ordinary_pause_is_no_standstill(events: list[Event]) -> None:
     assert not summary.standstills and not texts(summary)
 
 
+STOPPING = [event("launcher", 110.1, "stopping", replica_id=group) for group in BOTH]
+SLOW_SAVE = [event("a.0", 111.1, "left"), *leaves("b", 111.2), event("a.0", 400, "end", done=False)]
+
+
+def test_a_stop_does_not_excuse_the_standstill_before_it() -> None:
+    events = [*training(needed=2), *is_killed("b", 110.1), event("launcher", 200, "stopping", replica_id="a")]
+    assert [one.step for one in judge([*events, *leaves("a", 201)], finished=False).standstills] == [10]
+
+
 @pytest.mark.parametrize(
     ("ending", "ended_at"),
     [
@@ -196,6 +216,8 @@ def test_an_ordinary_pause_is_no_standstill(events: list[Event]) -> None:
         ([event("launcher", 110.1, "stopping", replica_id="a"), *leaves("a", 111), *leaves("b", 111)], 900),
         ([event("a.0", 110.1, "ordered", order="stop"), *leaves("a", 111), *leaves("b", 111)], 900),
         ([*is_killed("a", 111), *is_killed("b", 111)], 115),
+        pytest.param([*STOPPING, *steps(11, 11, 111), *SLOW_SAVE], 900, id="a stop within a step"),
+        pytest.param(SLOW_SAVE, 405, id="signals that reach only the groups"),
     ],
 )
 @pytest.mark.parametrize("finished", [True, False])
