@@ -170,7 +170,8 @@ function draw() {
   byId("stop").hidden = !(view.mayWrite && report?.state === "running");
   byId("scaling").hidden = byId("stop").hidden || !report.max_replicas;
   Object.assign(byId("replicas"), { max: report?.max_replicas ?? "", placeholder: report?.replicas ?? "" });
-  if (!report?.began) return setStatus("No run has started yet.");
+  if (report) drawTraining(report);
+  if (!report?.began) return setStatus(report?.training ? "No launch has event logs." : "No run has started yet.");
   const state = report.exit_code === null ? "" : `, exit status ${report.exit_code}`;
   const waiting = report.waiting && report.state === "running" ? `; the Lighthouse is waiting ${report.waiting}` : "";
   setStatus(`${report.job_id || "The run"}: ${report.stopped ? "stopped" : report.state}${state}${view.stream ? waiting : `, as of ${clock(report.time)}`}`);
