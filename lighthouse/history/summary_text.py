@@ -13,7 +13,7 @@ from lighthouse.history.digests import DigestVerdict, Divergence
 from lighthouse.history.model_reservations import HEADING, SUSPICION_HEADING, heading_of
 from lighthouse.history.record import Incident
 from lighthouse.history.step_unit import StepUnit
-from lighthouse.history.summary import ExitCode, Summary
+from lighthouse.history.summary import NO_STEP_LOST, ExitCode, Summary
 from lighthouse.history.timeline import Failure
 from lighthouse.history.units import count_of, first_few, time_of_day
 
@@ -36,6 +36,7 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
         steps = f"{unit.steps(summary.steps)} of {unit.steps(summary.steps_wanted)} steps"
     loss = f", loss {summary.loss:.4f}" if summary.loss is not None else ""
     unfinished = "so far" if not is_over else "NOT FINISHED" if with_verdict else "ended"
+    unfinished = "stopped" if summary.stopped else unfinished
     state = (
         "finished" if is_over and summary.finished else f"{unfinished} ({summary.reason.removesuffix('.')})"
     )
@@ -43,7 +44,9 @@ def summary_lines(summary: Summary, is_over: bool = True, with_verdict: bool = T
     lines = [f"Run {state}: {steps} committed{syncs}{loss}, {summary.seconds:.1f} s."]
     if summary.is_refused_start:  # There was nothing to recover, lose or compare.
         return [*lines, _verdict_line(summary)] if is_over and with_verdict else lines
-    lines += _first_error_lines(summary, unit) if is_over and not summary.finished else []
+    lines += (
+        _first_error_lines(summary, unit) if is_over and not (summary.finished or summary.stopped) else []
+    )
     lines += [f"THE OUTPUT MAY BE MISSING: {summary.lost_output}."] * bool(summary.lost_output)
     lines += _total_loss_lines(summary.total_losses)
     if summary.ignored_checkpoint:
@@ -324,6 +327,9 @@ def _good_verdict(summary: Summary) -> str:
 
 def _verdict_line(summary: Summary) -> str:
     exit_code = summary.exit_code
+    if summary.stopped:
+        step = StepUnit(summary.steps_per_commit).name(summary.steps)
+        return f"Exit status {exit_code}: the run was stopped, and can continue from {step}."
     verdicts = {
         ExitCode.GOOD: _good_verdict(summary),
         ExitCode.NOT_FINISHED: f"the run finished, but the launcher gave up on {summary.abandoned}"
@@ -337,7 +343,7 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.REPLICAS_DIFFER: "the replicas could not be verified as equal",
         ExitCode.STEPS_LOST: "steps were lost"
         if summary.lost_step_count or summary.rolled_back_step_count or not summary.total_losses
-        else "all groups were lost at once, but no committed step is known to be lost",
+        else NO_STEP_LOST,
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",

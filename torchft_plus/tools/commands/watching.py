@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -151,8 +152,9 @@ def _top(options: argparse.Namespace) -> int:
 
 
 def _glance(report: Report) -> str:
+    state = "stopped" if report.get("stopped") else report["state"]
     parts = [
-        f"{report['state']}, step {report['training_steps']}"
+        f"{state}, step {report['training_steps']}"
         + (f" of {report['training_steps_wanted']}" if report["steps_wanted"] else ""),
         head_count(group["state"] for group in report["groups"]) if report["state"] == "running" else "",
         f"{number(report['tokens_per_s'])} tokens/s"
@@ -160,10 +162,22 @@ def _glance(report: Report) -> str:
         else f"{number(report['training_steps_per_s'])} steps/s",
         f"goodput {percent(report['goodput_now'])} now, {percent(report['goodput'])} overall",
         "" if report["loss"] is None else f"loss {number(report['loss'])}",
+        *_figures(report),
         "" if report["eta_s"] is None else f"{duration(report['eta_s'])} left",
         report["waiting"] and f"waiting {report['waiting']}",
     ]
     return "; ".join(filter(None, parts))
+
+
+def _figures(report: Report) -> Iterator[str]:
+    """Describe the trainer's figures and the last checkpoint, as far as they are known."""
+    for key, label in (("validation_loss", "validation loss"), ("grad_norm", "grad norm")):
+        if figure := report.get(key):
+            value = "not finite" if figure["value"] is None else number(figure["value"])
+            yield f"{label} {value} at step {figure['step']}"
+    if checkpoint := report.get("checkpoint"):
+        age = duration(max(0.0, report["time"] - checkpoint["time"]))
+        yield f"checkpoint of step {checkpoint['step']}, {age} ago"
 
 
 def _slow(report: Report) -> list[str]:
