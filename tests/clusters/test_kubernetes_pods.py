@@ -95,7 +95,7 @@ def remove_as_printed(cluster: Cluster, terminal: Terminal, *, is_release: bool)
 def stop_as_printed(cluster: Cluster, terminal: Terminal) -> int:
     """Return the step that the launcher's log names as saved."""
     terminal.run(*commands(GUIDE, "End a run"))
-    assert cluster.await_end() == 1
+    assert cluster.await_end() == 10
     (printed,) = blocks(GUIDE, "End a run", "text")
     log = cluster.kubectl("logs", "job/demo-launcher")
     found = re.search(re.escape(printed).replace("57", r"(\d+)"), log)

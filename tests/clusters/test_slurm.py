@@ -184,7 +184,7 @@ def test_the_guides_commands_rehearse_stop_and_resume_torchtitan(
 
     stop, resume, follow_resumed, terminate = commands(SLURM, "Stop and resume")
     shell.do(stop)
-    assert await_end(job) == "1:0"
+    assert await_end(job) == "10:0"
     shell.do(resume)
     assert shell.watch(follow_resumed, r"resuming from step (\d+)\D")[1] == saved_step(job)
     job = shell.value("job")
