@@ -170,6 +170,12 @@ def give_order(
     return pb.ActReply.FromString(_call(address, ACT, request, _ORDER_CALL_S, security, wait=False)).sentence
 
 
+def ask_for_save(address: str, job_id: str, order: str, *, security: Security | None = None) -> pb.ActReply:
+    """Give the order to save whose ID is ``order``, unless the Lighthouse has it already. Return its state."""
+    request = pb.ActRequest(job_id=job_id, action="save", order=order).SerializeToString()
+    return pb.ActReply.FromString(_call(address, ACT, request, _ORDER_CALL_S, security, wait=False))
+
+
 def exchange_weights(
     address: str, request: pb.WeightsRequest, *, timeout_s: float, security: Security
 ) -> pb.WeightsReply:

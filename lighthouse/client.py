@@ -206,7 +206,7 @@ class LighthouseClient:
         job_id: str,
         process: Process,
         greet: Callable[[], list[Up]],
-        on_message: Callable[[Down | wire.Order], None],
+        on_message: Callable[[Down | wire.Order | wire.SaveOrder], None],
         on_connected: Callable[[bool], None],
         progress: Callable[[], Progress],
         timeouts: Timeouts,

@@ -73,7 +73,7 @@ _NUMBERS: list[tuple[str, int | None, str]] = [
 _DESCRIPTION = """\
 Run a Lighthouse, which decides which replica groups train together, and serves the dashboard and metrics.
 Managers of torchft 0.2 and 0.3 can use it too, as a job of their own (`torchft`), if you pass --insecure.
-Subcommands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead and stop."""
+Subcommands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead, save and stop."""
 
 
 def make_parser() -> Parser:

@@ -1,4 +1,4 @@
-"""The operator's commands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead and stop."""
+"""The operator's commands for a running Lighthouse: status, dashboard, stacks, drain, scale, mark-dead, save and stop."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import os
 import sys
 import time
+import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -14,12 +15,31 @@ from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
-from lighthouse.calls import fetch_stacks, fetch_status, give_order, report_exit, scale
+from lighthouse.calls import (
+    LighthouseUnreachable,
+    ask_for_save,
+    fetch_stacks,
+    fetch_status,
+    give_order,
+    report_exit,
+    scale,
+)
 from lighthouse.common import strict_paths
 from lighthouse.common.addresses import IN_FILE, candidates, is_address, join_address, parse_address
-from lighthouse.common.command_line import GOOD, STATUSES, Parser, UsageError, identifier, seconds, whole
+from lighthouse.common.command_line import (
+    FAILED,
+    GOOD,
+    STATUSES,
+    Parser,
+    UsageError,
+    complain,
+    identifier,
+    seconds,
+    whole,
+)
 from lighthouse.common.messages import Process
 from lighthouse.common.security import TOKEN_VARIABLE, VARIABLES, Security
+from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS
 from lighthouse.page.access import page_token
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.rpc import DEFAULT_PORT
@@ -32,6 +52,9 @@ ADDRESS_FILE = "lighthouse.address"
 JOB_FILE = "lighthouse.job"
 TOKEN_FILE = "token"
 """The names of the files that a launcher writes into the run folder."""
+_SAVE_POLL_S = 0.5
+_LIGHTHOUSE_BACK_S = 120.0
+"""The wait for a Lighthouse that has stopped answering, in ``save``."""
 SECURITY = """\
 Token and TLS settings come from the environment, as for trainers and launchers: TORCHFT_PLUS_TOKEN or
 TORCHFT_PLUS_TOKEN_FILE; TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run folder's token is used automatically.
@@ -254,6 +277,50 @@ def _order(options: argparse.Namespace, order: str, question: str) -> int:
     return GOOD
 
 
+def _save_parser() -> Parser:
+    parser = _parser("save", _SAVE)
+    parser.add_argument(
+        "--timeout-s",
+        type=seconds,
+        default=2 * DEFAULT_BUSY_TIMEOUT_MS / 1000,
+        help="give up after this long without progress, or in one write (default: %(default)g)",
+    )
+    return parser
+
+
+def _save(options: argparse.Namespace) -> int:
+    address, security = locate(options.where)
+    order = uuid.uuid4().hex
+    reply = ask_for_save(address, options.job_id, order, security=security)
+    shown = ""
+    changed_s = time.monotonic()
+    answered_s = changed_s
+    while reply.is_open:
+        if reply.sentence != shown:
+            shown = reply.sentence
+            print(shown, file=sys.stderr, flush=True)
+        if time.monotonic() - changed_s > options.timeout_s:
+            text = f"no progress for {options.timeout_s:g} s ({shown}). The run may still save later"
+            return complain(TimeoutError(text), FAILED)
+        time.sleep(_SAVE_POLL_S)
+        before = reply
+        try:
+            reply = ask_for_save(address, options.job_id, order, security=security)
+            answered_s = time.monotonic()
+        except (LighthouseUnreachable, ValueError) as error:  # A new Lighthouse knows no groups at first.
+            if address.startswith(IN_FILE) and not strict_paths.exists(Path(options.where, ADDRESS_FILE)):
+                text = f"the run has ended: torchft-plus report {options.where} names its last checkpoint"
+                raise ConnectionError(text) from error
+            if time.monotonic() - answered_s > _LIGHTHOUSE_BACK_S:
+                raise ConnectionError(f"it is not known whether the run has saved: {error}") from error
+        if reply != before:
+            changed_s = time.monotonic()
+    if reply.has_failed:
+        return complain(OSError(reply.sentence), FAILED)
+    print(reply.sentence)
+    return GOOD
+
+
 def _mark_dead(options: argparse.Namespace) -> int:
     address, security = locate(options.where)
     jobs = fetch_status(address, options.job_id, security=security, wait=False).jobs
@@ -286,6 +353,7 @@ _DRAIN = (
     "Take a group off its hosts. If the launcher has spares, it leaves once a successor there has caught up."
 )
 _SCALE = "Make the launcher start or remove groups until N are running, up to launch.max_replicas. Training continues."
+_SAVE = "Save a checkpoint after the next step or sync, and keep training. Wait for it, and print its step and place."
 _STOP = "Stop all groups after their current step. TorchTitan first writes a checkpoint, if checkpoints are enabled."
 _MARK_DEAD = "Confirm that a group's process is dead, so that the Lighthouse stops waiting for its state."
 COMMANDS = {
@@ -299,6 +367,7 @@ COMMANDS = {
     ),
     "scale": Command("change the number of groups of a running job", _scale_parser, _scale),
     "mark-dead": Command("confirm that a lost group is dead", _mark_dead_parser, _mark_dead),
+    "save": Command("save a checkpoint without a stop", _save_parser, _save),
     "stop": Command(
         "stop a run at a checkpoint",
         lambda: _with_confirmation(_parser("stop", _STOP)),

@@ -24,6 +24,7 @@ _SECTIONS = {
         "scale",
         "update",
         "mark-dead",
+        "save",
         "stop",
     ),
     "Clusters": ("slurm", "kubernetes", "skypilot", "agent", "lighthouse"),

@@ -116,8 +116,15 @@ class Order:
     stop: bool
 
 
+@dataclass(frozen=True, slots=True)
+class SaveOrder:
+    """An operator's order to save after the next commit, and to keep training."""
+
+    id: str
+
+
 SessionUp = Open | QuorumRequest | Heartbeat | Fault | Probed | Prepared | LinkTested | Pong | Events
-SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order
+SessionDown = Down | Ping | HeartbeatAnswer | Limits | Order | SaveOrder
 
 # --- up -----------------------------------------------------------------------------------------------------
 
@@ -272,6 +279,8 @@ def encode_down(message: SessionDown) -> bytes:
             down = pb.SessionDown(give_up=pb.GiveUp(reason=shorten(message.reason)))
         case Order():
             down = pb.SessionDown(order=pb.Order(stop=message.stop))
+        case SaveOrder():
+            down = pb.SessionDown(save_order=pb.SaveOrder(id=message.id))
         case Ping():
             down = pb.SessionDown(ping=pb.Ping())
         case HeartbeatAnswer():
@@ -327,6 +336,8 @@ def decode_down(data: bytes) -> SessionDown:
             return GiveUp(_text(down.give_up.reason, "give_up.reason"))
         case "order":
             return Order(down.order.stop)
+        case "save_order":
+            return SaveOrder(name_in(down.save_order.id, "save_order.id"))
         case "ping":
             return Ping()
         case "heartbeat":

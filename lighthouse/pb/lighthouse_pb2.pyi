@@ -322,6 +322,12 @@ class Order(_message.Message):
     stop: bool
     def __init__(self, stop: bool = ...) -> None: ...
 
+class SaveOrder(_message.Message):
+    __slots__ = ("id",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    def __init__(self, id: _Optional[str] = ...) -> None: ...
+
 class Probe(_message.Message):
     __slots__ = ("members",)
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -359,7 +365,7 @@ class GiveUp(_message.Message):
     def __init__(self, reason: _Optional[str] = ...) -> None: ...
 
 class SessionDown(_message.Message):
-    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare", "link_test", "end_link_test", "give_up")
+    __slots__ = ("revoke", "quorum_formed", "retired", "announce", "ping", "heartbeat", "limits", "order", "probe", "prepare", "link_test", "end_link_test", "give_up", "save_order")
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FORMED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_FIELD_NUMBER: _ClassVar[int]
@@ -373,6 +379,7 @@ class SessionDown(_message.Message):
     LINK_TEST_FIELD_NUMBER: _ClassVar[int]
     END_LINK_TEST_FIELD_NUMBER: _ClassVar[int]
     GIVE_UP_FIELD_NUMBER: _ClassVar[int]
+    SAVE_ORDER_FIELD_NUMBER: _ClassVar[int]
     revoke: Revoke
     quorum_formed: QuorumFormed
     retired: Retired
@@ -386,7 +393,8 @@ class SessionDown(_message.Message):
     link_test: LinkTest
     end_link_test: EndLinkTest
     give_up: GiveUp
-    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., link_test: _Optional[_Union[LinkTest, _Mapping]] = ..., end_link_test: _Optional[_Union[EndLinkTest, _Mapping]] = ..., give_up: _Optional[_Union[GiveUp, _Mapping]] = ...) -> None: ...
+    save_order: SaveOrder
+    def __init__(self, revoke: _Optional[_Union[Revoke, _Mapping]] = ..., quorum_formed: _Optional[_Union[QuorumFormed, _Mapping]] = ..., retired: _Optional[_Union[Retired, _Mapping]] = ..., announce: _Optional[_Union[Announce, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ..., order: _Optional[_Union[Order, _Mapping]] = ..., probe: _Optional[_Union[Probe, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., link_test: _Optional[_Union[LinkTest, _Mapping]] = ..., end_link_test: _Optional[_Union[EndLinkTest, _Mapping]] = ..., give_up: _Optional[_Union[GiveUp, _Mapping]] = ..., save_order: _Optional[_Union[SaveOrder, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ("job_id",)
@@ -519,22 +527,30 @@ class ReportReply(_message.Message):
     def __init__(self, deflated_json: _Optional[bytes] = ...) -> None: ...
 
 class ActRequest(_message.Message):
-    __slots__ = ("job_id", "action", "replica_id", "replicas")
+    __slots__ = ("job_id", "action", "replica_id", "replicas", "order")
     JOB_ID_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
     job_id: str
     action: str
     replica_id: str
     replicas: int
-    def __init__(self, job_id: _Optional[str] = ..., action: _Optional[str] = ..., replica_id: _Optional[str] = ..., replicas: _Optional[int] = ...) -> None: ...
+    order: str
+    def __init__(self, job_id: _Optional[str] = ..., action: _Optional[str] = ..., replica_id: _Optional[str] = ..., replicas: _Optional[int] = ..., order: _Optional[str] = ...) -> None: ...
 
 class ActReply(_message.Message):
-    __slots__ = ("sentence",)
+    __slots__ = ("sentence", "is_open", "has_failed", "progress")
     SENTENCE_FIELD_NUMBER: _ClassVar[int]
+    IS_OPEN_FIELD_NUMBER: _ClassVar[int]
+    HAS_FAILED_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     sentence: str
-    def __init__(self, sentence: _Optional[str] = ...) -> None: ...
+    is_open: bool
+    has_failed: bool
+    progress: int
+    def __init__(self, sentence: _Optional[str] = ..., is_open: bool = ..., has_failed: bool = ..., progress: _Optional[int] = ...) -> None: ...
 
 class WeightsRequest(_message.Message):
     __slots__ = ("job_id", "name", "address", "leaving", "learner", "reader")

@@ -65,7 +65,7 @@ from lighthouse.server.guard import Context, TokenGuard
 from lighthouse.server.health import Health
 from lighthouse.server.histories import fold_forever
 from lighthouse.server.job import Job, Session
-from lighthouse.server.orders import give_order
+from lighthouse.server.orders import follow_save, give_order
 from lighthouse.server.sequencer import Operation, Sequencer, call_here, call_on
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.status import job_status, silent_groups, suspect_statuses
@@ -296,7 +296,8 @@ class LighthouseDaemon:
             )
         timeouts = self._config.timeouts.for_trainer(opening.hello.timeout_ms)
         limits = wire.Limits(timeouts, self._config.min_replicas)
-        await self._run_session(job, Session(*key, wire.encode_down(limits)), opening.hello, context)
+        session = Session(*key, wire.encode_down(limits), opening.hello.protocol)
+        await self._run_session(job, session, opening.hello, context)
 
     async def _read_opening(self, context: Context) -> wire.Open:
         try:
@@ -681,6 +682,12 @@ class LighthouseDaemon:
     async def _act(self, data: bytes, context: Context) -> bytes:
         request = await self._parse_request(pb.ActRequest, data, context)
         try:
+            if request.action == "save":
+                await self._await_election()
+                job = self._select_job(request.job_id)
+                return follow_save(
+                    job, wire.name_in(request.order, "order"), self._core_ms
+                ).SerializeToString()
             if request.action == "scale":
                 message = await self.scale(request.job_id, request.replicas)
             elif request.action == "stacks":

@@ -19,6 +19,7 @@ from lighthouse.history.clocks import ClockOffset
 from lighthouse.history.event import Event, parse_event
 from lighthouse.history.faults import crash_message
 from lighthouse.history.run import MOST_GROUPS, RunHistory
+from lighthouse.server.save_orders import SaveOrders
 from lighthouse.server.scale_orders import ScaleOrders
 from lighthouse.server.traces import Traces
 
@@ -58,6 +59,7 @@ class JobHistory:
         self.run = RunHistory()
         # The orders for the launcher. They are kept here because their answers arrive among its events.
         self.scale_orders = ScaleOrders()
+        self.save_orders = SaveOrders()
         # The groups that the current launcher does not start again.
         self.ended_groups: Sequence[str] = ()
         # A heap of the held events, by time and then by order of arrival.
@@ -144,6 +146,7 @@ class JobHistory:
             heapq.heappop(self._waiting)
             try:
                 self.run.add(event)
+                self.save_orders.add(event, self.run.record.step)
             except (ArithmeticError, LookupError, TypeError, ValueError) as error:
                 logger.debug("ignoring an invalid %r event from %s: %r", event.kind, event.replica_id, error)
                 self.run.record.unseen_events += 1

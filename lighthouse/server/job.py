@@ -12,6 +12,7 @@ from typing import Protocol
 from lighthouse.common import wire
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, Process
+from lighthouse.common.versions import PROTOCOL
 from lighthouse.core.interface import (
     Close,
     Effect,
@@ -82,8 +83,9 @@ class Core(Protocol):
 class Session:
     """One open stream and its queue of outgoing messages."""
 
-    def __init__(self, process: Process, number: int, limits: bytes = b"") -> None:
+    def __init__(self, process: Process, number: int, limits: bytes = b"", protocol: int = PROTOCOL) -> None:
         self._limits = limits
+        self.protocol = protocol
         self.process = process
         self.number = number
         self.end_reason = ""

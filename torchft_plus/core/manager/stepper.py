@@ -24,6 +24,7 @@ import torch
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.notes import with_loss
+from torchft_plus.core.manager.job.saves.on_request import SavesOnRequest
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.protocol.frame_validation import MAX_WEIGHT
 from torchft_plus.core.manager.protocol.topology import DEFAULT_SHAPE
@@ -81,6 +82,7 @@ class Stepper:
         self._status = job.status
         self._exits = job.parts.get(Exits)
         self._publishing = job.parts.get(Publishing)
+        self._on_request = SavesOnRequest(job, runtime.control_thread.save_orders)
         self._attributes = attributes_of(job.state)
         self._runtime = runtime
         self._loop = runtime.loop
@@ -196,6 +198,7 @@ class Stepper:
                 "the previous step left the state partly updated: restart this group, so that it fetches the state from its peers"
             )
         self._runtime.healing.raise_if_failing_repeatedly()
+        self._on_request.between_steps()
         self._pace.step_begins(time.monotonic())
         if core.leaving:
             may_leave = self._loop.try_to_leave(self._runtime.timeouts.current.shutdown_ms)
@@ -301,6 +304,8 @@ class Stepper:
         """See ``Manager.finish_step``."""
         if not self._manager.in_step:
             raise ManagerError("finish_step() was called without start_step()")
+        if self._on_request.arrived:
+            self._on_request.offer()
         observers = self._job.parts.vote_observers
         observed = {name: number for source in observers for name, number in source.notes().items()}
         try:

@@ -85,10 +85,12 @@ class TrainerHooks:
     set_decisions: Callable[[Any], object] = lambda _: None
     undo_step: Callable[[], object] = lambda: None
     """Undoes what the running step has changed, other than buffers and gradients."""
+    has_place_to_save: Callable[[], bool] = lambda: True
+    """Returns whether ``save_on_stop`` writes anything."""
 
 
 class _CheckpointAtRisk(StepObserver):
-    """Saves the framework's own checkpoint when ``LastCopy`` asks for it."""
+    """Saves the framework's own checkpoint when ``LastCopy`` or an operator asks for it."""
 
     def __init__(self, job: Job, hooks: TrainerHooks) -> None:
         self._job = job
@@ -100,6 +102,11 @@ class _CheckpointAtRisk(StepObserver):
         is_autosaved = job.autosave is not None and job.autosave.is_named
         follows_checkpoint = job.interruption().get(INTERRUPTED, {}).get("follows_checkpoint")
         return job.up_to_date and not job.finished and (not is_autosaved or bool(follows_checkpoint))
+
+    def save_on_request(self) -> bool:
+        """Leave the save to the next draw. A step may begin within a batch, as in Lightning's manual optimization."""
+        self._job.is_save_requested = self._hooks.has_place_to_save()
+        return self._job.is_save_requested
 
     def save_at_risk(self, within_step: bool) -> None:
         reshard_all()
@@ -149,6 +156,8 @@ class Job:
         self.stopping = False
         """The groups have agreed to stop after the last committed step."""
         self.finished = False
+        self.is_save_requested = False
+        """An operator has asked for the framework's checkpoint, which is written before the next batch is drawn."""
         self.after_vote: Callable[[], object] = lambda: None
         """Applies the step where the framework does so within its backward."""
         self.plateaus = Plateaus(self.manager)
@@ -517,6 +526,9 @@ class Job:
     def _drawn[T](self, source: Iterator[T]) -> Iterator[T]:
         while True:
             self._prepare_step()
+            if self.is_save_requested and not self.manager.in_step:
+                self.is_save_requested = False
+                self._save_checkpoint()
             try:
                 drawn = next(source)
             except StopIteration:
@@ -687,6 +699,9 @@ class Job:
         self.services.saves.files.must_save_again = False
         if self.autosave is not None:
             self.autosave.hasten()
+        self._save_checkpoint()
+
+    def _save_checkpoint(self) -> None:
         if self.up_to_date:
             reshard_all()
             self._hooks.save_on_stop()

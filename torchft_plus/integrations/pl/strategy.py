@@ -224,7 +224,13 @@ class FaultTolerant(Checkpointing):
                 refuse_unsafe_path(saver.dirpath or "")
         super().setup_environment()
         if self._job is None:
-            hooks = TrainerHooks(self._save_last, self._get_decisions, self._set_decisions, self._undo_step)
+            hooks = TrainerHooks(
+                self._save_last,
+                self._get_decisions,
+                self._set_decisions,
+                self._undo_step,
+                lambda: bool(self._savers),
+            )
             self._job = Job(self._given_manager, hooks)
             # Later, Lightning fills in the dirpaths that the script has left out, with names that differ between groups.
             self._job.services.peers.checkpoint_folders = [

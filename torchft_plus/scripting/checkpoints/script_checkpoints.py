@@ -217,11 +217,12 @@ class ScriptCheckpoints(StepObserver):
         return self._place_for_last_state() is not None
 
     def save_at_risk(self, within_step: bool) -> None:
-        known = len(self._unrequested)
-        self.save_last_state(within_step)
-        self._at_risk += [(place, self._job.status.head.step) for place in self._unrequested[known:]]
+        self._save_unrequested(within_step, may_train_on=True)
 
     def save_last_state(self, within_step: bool) -> None:
+        self._save_unrequested(within_step, may_train_on=False)
+
+    def _save_unrequested(self, within_step: bool, may_train_on: bool) -> None:
         """Save beside the script's checkpoints."""
         if (folder := self._place_for_last_state()) is None:
             return
@@ -243,6 +244,8 @@ class ScriptCheckpoints(StepObserver):
                 )
             place = folder.subfolder(folder_save.on_all_ranks(self._job.group.exchange, name_for)[0])
             self._unrequested.append(place)
+            if may_train_on:
+                self._at_risk.append((place, self._head_of(save).step))
             self._list_as_own(place)
             order = _Order(place, 1, every_group, strict=False, background=False, within_step=within_step)
             self._write(order, save)

@@ -304,10 +304,11 @@ class Disk(StepObserver):
             with replaced(self._checkpoints, expects_head=False):  # The stock job has none of our entries.
                 self._effects.read(port, step, last_step)
 
-    def save(self, step: int, last_step: bool, every_group: bool = False) -> bool:
+    def save(self, step: int, last_step: bool, every_group: bool = False, is_extra: bool = False) -> bool:
         """Save if a checkpoint is due, and return whether this group has written it.
 
         Every group that holds the state makes this call, and ``Checkpoints.run`` decides in which of them ``_write`` runs.
+        With ``is_extra``, the checkpoint does not count towards ``keep_latest_k``.
         """
         port = self._context.port.checkpoints
         job = job_of(self._context.manager)
@@ -315,7 +316,7 @@ class Disk(StepObserver):
             # A checkpoint was lost, so this step's replaces it whatever the interval is.
             job.saves.files.must_save_again = False
             with port.made_due():
-                return self.save(step, last_step, every_group)
+                return self.save(step, last_step, every_group, is_extra)
         if port is None or not port.is_due(step, last_step):
             return False
         if is_verifying() and "://" in port.path_of(step):
@@ -328,7 +329,7 @@ class Disk(StepObserver):
             # The writer reports a state that cannot be saved.
             with contextlib.suppress(Exception), self._effects.undone(port, step):
                 as_requested = port.keep_train_state()
-        step_write = StepWrite(self._keeper(), port, step, last_step, job.saves.files.pruned)
+        step_write = StepWrite(self._keeper(), port, step, last_step, job.saves.files.pruned, is_extra)
         save = job.saves.run(
             "",
             partial(self._write, port, step, last_step, step_write, as_requested),
@@ -440,6 +441,13 @@ class Disk(StepObserver):
             port.save(step, last_step)
             events.emit("saved", step=step, last=True, name=SEED_CHECKPOINT, resumable=False)
         return True
+
+    def save_on_request(self, step: int, is_extra: bool) -> None:
+        """Write a checkpoint like a regular one, unless that of ``step`` was due anyway. See ``save``."""
+        port = self._context.port.checkpoints
+        if port is not None and not port.is_due(step, False):
+            with port.made_due():
+                self.save(step, False, is_extra=is_extra)
 
     def save_before_leaving(self, step: int, is_at_risk: bool = False) -> None:
         """Write a checkpoint, unless that of ``step`` is complete. If no group stays, wait until one has written it.

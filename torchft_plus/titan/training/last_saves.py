@@ -1,4 +1,4 @@
-"""The saves that the stock job lacks: of the last commit, when the group leaves or its only copy is at risk.
+"""The saves that the stock job lacks: of the last commit, when the group leaves, its only copy is at risk, or an operator asks.
 
 A job without a checkpointer gets one only when there is such a save to load or to write, so it costs nothing until then.
 """
@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
+from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.state.joiner.fsdp import reshard_all
 from torchft_plus.titan.manager_setup import settings_of
 from torchft_plus.titan.training import unfinished
@@ -37,6 +38,8 @@ class LastSaves(StepObserver):
             self._folder = by_leader(lambda: folder, self._port.device)
         self.committed_tokens = 0
         """The trainer's count before the running step has added to it."""
+        self.is_requested = False
+        """An operator's save is due, and waits for the end of the trainer's step."""
 
     def find_earlier(self) -> None:
         """Let the next load take what the same job has left. Raises ``StorageUnavailable`` on all ranks."""
@@ -82,13 +85,37 @@ class LastSaves(StepObserver):
             port.completed_steps = steps
             port.tokens = tokens
 
+    def save_on_request(self) -> bool:
+        if not self.has_place_to_save():
+            return False
+        if job_of(
+            self._context.manager
+        ).status.windowed:  # The next window opens within the step of the sync.
+            self.is_requested = True
+        else:
+            self.save_as_requested()
+        return True
+
+    def save_as_requested(self) -> None:
+        """Save the last commit for an operator. Call before the next step computes anything."""
+        steps = self._port.completed_steps
+        reshard_all()
+        try:
+            self._disk.save_on_request(self._rewind(), is_extra=not self._folder)
+        finally:
+            self._port.completed_steps = steps
+
     def save(self, is_at_risk: bool = False) -> None:
         """Save the last commit. See ``Disk.save_before_leaving``."""
+        self._disk.save_before_leaving(self._rewind(), is_at_risk)
+
+    def _rewind(self) -> int:
+        """Make the trainer ready to save the last commit, and return its step."""
         context = self._context
         step = context.manager.last_commit().step * context.plugin.fault_tolerance.steps_per_commit
         self._port.completed_steps = step
         self._add_checkpointer()
-        self._disk.save_before_leaving(step, is_at_risk)
+        return step
 
     def _add_checkpointer(self) -> None:
         if self._folder and self._port.checkpoints is None:

@@ -567,6 +567,10 @@ class Session:
                 "the trainer started a step before it joined the run: call checkpointer.load (with torchtitan 0.4,"
                 " engine.load_checkpoint) before the first step, even if checkpoints are disabled."
             )
+        if self._last_saves.is_requested:
+            self._last_saves.is_requested = False
+            if self._mode.may_save():
+                self._last_saves.save_as_requested()
         is_out_of_data = False
         self._has_updated = False
         self._last_saves.committed_tokens = self.port.tokens

@@ -21,6 +21,8 @@ from torchft_plus.titan.training.port import CheckpointPort
 ASIDE = f"{OWN_FOLDER}/aside"
 _MARK = ".metadata"
 """A checkpoint in torch's format is complete once it has this file."""
+_EXTRA = f"{OWN_FOLDER}-extra"
+"""An empty file in a checkpoint that an operator has asked for."""
 _STAMPED_BYTES = 4096
 """The end of that file has a random id of the save."""
 _TORCH_FILE = re.compile(r"\.metadata\..*|.*\.distcp(\..*)?")
@@ -64,6 +66,14 @@ class StepFolder:
             step for step in steps if step in history.steps and self._checkpoint(step) in history.discarded
         ]
         return Steps([step for step in steps if step not in discarded], discarded, aside)
+
+    def mark_extra(self, step: int) -> None:
+        """Record that the complete checkpoint of ``step`` takes the place of no regular one."""
+        self.storage.write_record(f"{self.root}/step-{step}/{_EXTRA}", b"")
+
+    def is_extra(self, step: int) -> bool:
+        """See ``mark_extra``."""
+        return self.storage.is_file(f"{self.root}/step-{step}/{_EXTRA}")
 
     def history_after(self, base: int, steps: Steps) -> History | None:
         """Return the history once a run has trained on from the checkpoint of ``base``, or None if that changes nothing."""

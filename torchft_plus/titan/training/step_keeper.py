@@ -6,6 +6,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from lighthouse.common.event_schema import Refusal
@@ -44,6 +45,8 @@ class StepKeeper(FolderKeeper):
         """Held while files move to or from their place aside."""
         self._complete: list[int] = []
         """The steps that the last pruning has found complete. The next does not ask about them again."""
+        self._extra: set[int] = set()
+        """Those of them that do not count towards ``keep_latest_k``."""
         port.prune_through(lambda saving, prune: self.later(partial(self._prune, saving, prune), _NOT_PRUNED))
 
     # --- the history ---
@@ -123,8 +126,15 @@ class StepKeeper(FolderKeeper):
             steps = self.folder.steps(
                 [*self._complete, saving]
             )  # The running save does not count either way.
-            self._complete = [step for step in steps.current if step < saving and step not in steps.aside]
-            prune(lambda step, keep: steps.is_superseded(step, saving, keep))
+            complete = [step for step in steps.current if step < saving and step not in steps.aside]
+            self._extra = {
+                step
+                for step in complete
+                if (step in self._extra if step in self._complete else self.folder.is_extra(step))
+            }
+            self._complete = complete
+            regular = replace(steps, current=[step for step in steps.current if step not in self._extra])
+            prune(lambda step, keep: regular.is_superseded(step, saving, keep))
 
 
 class StepWrite:
@@ -134,6 +144,7 @@ class StepWrite:
         keeper: None on the other ranks, where the methods do nothing.
         port, step, last_step: as for ``CheckpointPort.save``.
         forget: called with the path of a checkpoint that is moved aside.
+        is_extra: the checkpoint does not count towards ``keep_latest_k``.
     """
 
     def __init__(
@@ -143,7 +154,9 @@ class StepWrite:
         step: int,
         last_step: bool,
         forget: Callable[[str], object],
+        is_extra: bool = False,
     ) -> None:
+        self._is_extra = is_extra
         self._keeper = keeper
         self._port = port
         self._step = step
@@ -174,6 +187,9 @@ class StepWrite:
         if self._replaces:
             with contextlib.suppress(OSError):
                 self._keeper.settle(self._step)
+        if self._is_extra:
+            mark = partial(self._keeper.folder.mark_extra, self._step)
+            self._keeper.later(mark, f"step-{self._step} counts towards keep_latest_k")
         self._keeper.saved(self._step)
 
     def discard(self) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
@@ -73,6 +74,8 @@ class ControlThread(ABC):
         self.weight = 1.0
         # Set by the training thread when ``Manager.shutdown`` begins. Until it leaves, a leader joins no new quorum.
         self.shutting_down = False
+        # The IDs of an operator's orders to save, for ``SavesOnRequest``. Only a leader gets any.
+        self.save_orders: deque[str] = deque()
         # The rank whose silence has ended this group, if any.
         self._silent_rank: int | None = None
         self._thread: threading.Thread | None = None

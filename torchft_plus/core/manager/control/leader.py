@@ -52,7 +52,7 @@ from lighthouse.common.messages import (
     Up,
 )
 from lighthouse.common.reservations import Code
-from lighthouse.common.wire import Limits, Order
+from lighthouse.common.wire import Limits, Order, SaveOrder
 from torchft_plus.core.manager.control.alarm import Alarm
 from torchft_plus.core.manager.control.control_thread import RENDEZVOUS_POLL_MS, ControlThread
 from torchft_plus.core.manager.control.dispatcher import Dispatcher
@@ -412,7 +412,7 @@ class LeaderControlThread(ControlThread):
                 f" this group takes no step with fewer than {max(own_minimum, limits.min_replicas)} groups"
             )
 
-    def _on_lighthouse(self, message: Down | Order) -> None:
+    def _on_lighthouse(self, message: Down | Order | SaveOrder) -> None:
         """Handle a message from the Lighthouse."""
         if isinstance(message, Retired):
             if message.refused:
@@ -447,6 +447,8 @@ class LeaderControlThread(ControlThread):
             self._give_up(core, message.reason)
         elif isinstance(message, Order):
             self._follow_order(core, message)
+        elif isinstance(message, SaveOrder):
+            self.save_orders.append(message.id)
         else:
             logger.warning("Lighthouse: %s", message.text)
             self._events.emit("announce", text=message.text)

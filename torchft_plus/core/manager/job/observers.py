@@ -101,6 +101,16 @@ class StepObserver:
         """Called when this group may soon lose the only copy of the last commit. The running step may still continue."""
         self.save_last_state(within_step)
 
+    def save_on_request(self) -> bool:
+        """Called between two steps, in all groups that hold the state, if an operator has asked for a checkpoint.
+
+        Return whether this observer takes the order, which then goes to no other. The answer must be the same on all ranks.
+        It may put the save off until its trainer is between two steps.
+        """
+        if has_place := self.has_place_to_save():
+            self.save_at_risk(within_step=False)
+        return has_place
+
     def run_has_ended(self, ended: Ended) -> None:
         """Called before ``ended`` reaches the script."""
 
