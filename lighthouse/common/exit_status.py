@@ -25,6 +25,8 @@ FAILED_AUDIT = 79
 """The group's gradient differed from the majority's in an audit. If this recurs, its hosts are excluded."""
 NOT_REPRODUCIBLE = 80
 """The restarted group's updates differ from those of the others, which continue. Another restart would not help."""
+BAD_DATA = 81
+"""A batch has failed in a second group, or again in the only one that can read it. The last step is saved."""
 
 
 def end_now(message: str, status: int = TRY_AGAIN) -> NoReturn:

@@ -41,6 +41,7 @@ class ExitCode(IntEnum):
     MODEL_DIFFERS = exit_status.MODEL_DIFFERS
     STOPPED = 10
     """Not 0, because what follows ``run &&`` or depends on the job needs a finished model."""
+    BAD_DATA = 11
     TRY_AGAIN = exit_status.TRY_AGAIN
 
 
@@ -49,6 +50,7 @@ BY_TRAINER = {
     exit_status.REPLICAS_DIFFER: ExitCode.DIVERGED,
     exit_status.NOT_FINITE: ExitCode.NOT_FINITE,
     exit_status.OUT_OF_DATA: ExitCode.OUT_OF_DATA,
+    exit_status.BAD_DATA: ExitCode.BAD_DATA,
 }
 
 

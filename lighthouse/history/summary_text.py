@@ -347,6 +347,7 @@ def _verdict_line(summary: Summary) -> str:
         ExitCode.DIVERGED: "the replicas differ, and no majority identifies the correct state",
         ExitCode.NOT_FINITE: "all groups had non-finite gradients",
         ExitCode.OUT_OF_DATA: "the data ran out before the last step",
+        ExitCode.BAD_DATA: "the run has stopped at a batch that keeps failing, so repair or skip that data",
         ExitCode.MODEL_DIFFERS: "the run finished with a known difference from the stock job. To accept that, "
         + policy.how_to_accept(*map(Code.read, summary.unaccepted)),
         ExitCode.TRY_AGAIN: "the run could not continue, so start it again when the fault has passed",

@@ -63,6 +63,7 @@ exit status:
   8    the run finished, but the last checkpoint could not be written
   9    the run finished with a known difference from the stock job (see fault_tolerance.accept_differences)
   10   an operator or launch.deadline_s has stopped the run, and its last step is saved
+  11   a batch failed twice, so the run has saved and stopped (81); see fault_tolerance.skip_data
   130  stopped by Ctrl-C (128 + the signal number)
 """
 _CHAOS = """\

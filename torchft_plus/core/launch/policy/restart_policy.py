@@ -113,6 +113,7 @@ ENDS_THE_RUN = {
     exit_status.REPLICAS_DIFFER: "replicas differ",
     exit_status.NOT_FINITE: "no group's gradients are finite",
     exit_status.OUT_OF_DATA: "out of data",
+    exit_status.BAD_DATA: "a batch keeps failing",
 }
 """Exit statuses of a trainer after which no restart of any group can help."""
 GROUP_WIDE = (
