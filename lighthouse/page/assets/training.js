@@ -97,7 +97,7 @@ function drawTraining({ training, began }) {
     ["The whole training", hasSeveral, () => trainingTotals(training)],
     ["Missing from this report", training.missing.length, (title) => [listOf(`List: ${title}`, training.missing.map((one) => `Launch ${one.launch} ${one.text}.`))]],
     ["Hosts to exclude", exclude.hosts.length, (title) => [
-      listOf(`List: ${title}`, exclude.hosts.map((one) => `${one.host} ${one.reason}, last at ${dated(one.time)}`)),
+      listOf(`List: ${title}`, exclude.hosts.map((one) => `${one.host}: ${one.reason}, last at ${dated(one.time)}`)),
       element("pre", {}, exclude.advice.join("\n")),
     ]],
     ["Launches", hasSeveral, () => [launchTable(training)]],

@@ -43,6 +43,8 @@ class BackendTraits:
     """Whether it runs on the ``hosts`` that a caller passes to ``run_job``."""
     deploys_lighthouse: bool = False
     """Whether the Lighthouse that ``[lighthouse]`` describes runs apart from the launcher."""
+    exclusion: tuple[str, ...] = ()
+    """How a user keeps a run off some machines. ``{commas}``, ``{words}`` and ``{array}`` stand for their names."""
 
 
 BackendName = Literal["local", "slurm", "ssh", "kubernetes", "monarch", "agents"]
@@ -55,11 +57,16 @@ BACKENDS: dict[BackendName, BackendTraits] = {
         serves_several_runs=True,
         shares_run_folder=True,
         has_batch_jobs=True,
+        exclusion=(
+            "With torchft-plus slurm, add: --for-hosts=--exclude={commas}",
+            "With your own sbatch or salloc, add: --exclude={commas}",
+        ),
     ),
     "ssh": BackendTraits(
         factory=f"{_PACKAGE}.ssh:make",
         keys=("hosts", "ssh_command", "host_python"),
         serves_several_runs=True,
+        exclusion=("In launch.hosts, replace or remove the entries of: {words}",),
     ),
     "kubernetes": BackendTraits(
         factory=f"{_PACKAGE}.kubernetes:make",
@@ -72,9 +79,30 @@ BACKENDS: dict[BackendName, BackendTraits] = {
         moves_launcher=True,
         keeps_hosts_to_try_again=True,
         deploys_lighthouse=True,
+        exclusion=(
+            "For all workloads, run: kubectl cordon {words}",
+            "For this run only, put this into the file of --pod-patch:",
+            "  host: {{spec: {{affinity: {{nodeAffinity: {{requiredDuringSchedulingIgnoredDuringExecution:"
+            " {{nodeSelectorTerms: [{{matchExpressions:"
+            " [{{key: kubernetes.io/hostname, operator: NotIn, values: {array}}}]}}]}}}}}}}}}}",
+        ),
     ),
     "monarch": BackendTraits(
-        factory=f"{_PACKAGE}.monarch:make", keys=("monarch_hosts", "host_python"), takes_host_mesh=True
+        factory=f"{_PACKAGE}.monarch:make",
+        keys=("monarch_hosts", "host_python"),
+        takes_host_mesh=True,
+        exclusion=(
+            'For a SlurmJob in launch.monarch_hosts, add to its slurm_args: "--exclude={commas}"',
+            "For a KubernetesJob, run: kubectl cordon {words}",
+            "For any other job or HostMesh, leave out: {array}",
+        ),
     ),
-    "agents": BackendTraits(factory=f"{_PACKAGE}.agents:make", user_starts_agents=True),
+    "agents": BackendTraits(
+        factory=f"{_PACKAGE}.agents:make",
+        user_starts_agents=True,
+        exclusion=(
+            "Start the agents of these hosts on other machines: {words}",
+            "With SkyPilot, launch the job again on new machines. On Kubernetes, cordon their nodes first.",
+        ),
+    ),
 }

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -26,17 +28,23 @@ from lighthouse.history.model_reservations import labels_of
 from lighthouse.history.nodes import host_label
 from lighthouse.history.progress import head_count
 from lighthouse.history.report import SCHEMA, report_of
+from lighthouse.history.training_text import goodput_line, training_lines
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, PlaceParser, add_place, locate
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.launch.events.event_folder import read_history
+from torchft_plus.core.launch.lineage.search import launches_of
+from torchft_plus.core.process.provenance import Provenance
+from torchft_plus.core.process.shown_settings import without_credentials
+from torchft_plus.tools.runs.training_report import training_report
 
 Report = dict[str, Any]
 _REPORT = """\
-Print a run's summary and verdict, and write its dashboard as a self-contained HTML file.
-The run may be in progress, over, or without its launcher. A run folder has the whole history. A Lighthouse
-knows only what has happened since it started."""
+Print a launch's summary and verdict, then the totals and failures of its whole training, and write all that with
+plots as a self-contained HTML file. The launch may be in progress, over, or without its launcher.
+FOLDER is a run folder. In its place, name the run file or the checkpoint folder to get their newest launch.
+A Lighthouse knows only one launch, and only what has happened since it started."""
 _TONES = {"training": "green", "left": "dim"} | dict.fromkeys(
     ("restarting", "waiting for a host", "lost", "silent", "stuck", "frozen", "suspect"), "red"
 )
@@ -72,6 +80,22 @@ def _read(folder: Path) -> Report:
     return report
 
 
+def _read_training(place: str) -> Report:
+    """Read the launch that a run file, a checkpoint folder or a run folder stands for, and those that led to it."""
+    try:
+        records = launches_of(place)
+        is_folder = strict_paths.is_dir(Path(place))
+        report = training_report(records or [Provenance("", 0.0, place if is_folder else "")])
+    except ConfigError as error:
+        raise UsageError(str(error).removesuffix(".")) from error
+    if not records and report["began"] is None:
+        raise UsageError(
+            f"{without_credentials(place)} has no event logs, and no launch of it is recorded:"
+            " name a run folder, or that of TORCHFT_PLUS_EVENTS"
+        )
+    return report
+
+
 def _fetch(address: str, job_id: str, security: Security) -> Report:
     report = fetch_report(address, job_id, security=security)
     try:
@@ -82,9 +106,12 @@ def _fetch(address: str, job_id: str, security: Security) -> Report:
 
 
 def _report(options: argparse.Namespace) -> int:
-    folder = Path(options.where)
-    if is_folder := bool(options.where) and strict_paths.is_dir(folder):
-        report = _read(folder)
+    folder = Path()
+    if _is_storage(options.where):
+        report = _read_training(options.where)
+        logged = [launch["folder"] for launch in report["training"]["launches"] if "time" in launch]
+        if logged:
+            folder = Path(options.where if logged[-1] == os.path.abspath(options.where) else logged[-1])
     else:
         address, security = locate(options.where)
         report = _fetch(address, options.job_id, security)
@@ -96,18 +123,24 @@ def _report(options: argparse.Namespace) -> int:
     if options.json:
         print(json.dumps(report))
         return GOOD
-    out = options.out or (folder if is_folder else Path()) / "report.html"
+    out = options.out or folder / "report.html"
     try:
         out.write_text(document(report), encoding="utf-8")
     except OSError as error:
         raise UsageError(
             f"{out} cannot be written ({error.strerror}): choose another file with --out"
         ) from error
-    lost = [f"{cause} {duration(s)}" for cause, s in report["account_s"].items() if cause != "useful"]
-    goodput = f"Goodput: {percent(report['goodput'])}." + (f" The rest: {', '.join(lost)}." if lost else "")
-    comparison = [report["baseline"]["comparison"]] if "baseline" in report else []
-    print("\n".join([*report["summary"], goodput, *_slow(report), *comparison, f"The plots are in {out}."]))
+    lines = [*report["summary"], goodput_line("Goodput", report), *_slow(report)] if report["summary"] else []
+    lines += [report["baseline"]["comparison"]] if "baseline" in report else []
+    lines += training_lines(report["training"]) if "training" in report else []
+    print("\n".join([*lines, f"The plots are in {out}."]))
     return GOOD
+
+
+def _is_storage(where: str) -> bool:
+    """Return whether ``where`` is a path or a storage's URL, and not a Lighthouse's address."""
+    is_url = re.match(r"(?!https?:|file:)[\w+.-]+://", where) is not None
+    return is_url or (bool(where) and strict_paths.exists(Path(where)))
 
 
 def _top_parser() -> Parser:
@@ -258,6 +291,6 @@ def _workers(report: Report, rows: int) -> Table:
 COMMANDS = {
     "top": Command("watch a run in the terminal", _top_parser, _top),
     "report": Command(
-        "write a run's summary, verdict and plots as text, HTML or JSON", _report_parser, _report
+        "write a training's verdict, totals and plots as text, HTML or JSON", _report_parser, _report
     ),
 }

@@ -43,10 +43,19 @@ def read_history(folder: Path, with_hosts: bool = False, skim: bool = False) -> 
     Raises:
         ConfigError: a later release wrote the folder, in a format that this one cannot read.
     """
+    history = RunHistory()
+    read_into(history, folder, with_hosts, skim)
+    return history
+
+
+def read_into(history: RunHistory, folder: Path, with_hosts: bool = False, skim: bool = False) -> list[str]:
+    """Like ``read_history``, but fill a given history. Return the names of the logs that have unreadable lines."""
+    damaged: set[str] = set()
     try:
-        return _fold(folder, with_hosts, _skimmed if skim else _lines)
+        _fold(history, folder, with_hosts, _skimmed if skim else _lines, damaged)
     except FormatError as error:
         raise ConfigError(f"{error}.") from error
+    return sorted(damaged)
 
 
 def events_so_far(folder: Path) -> Iterator[Event]:
@@ -80,7 +89,7 @@ def skimmed_events(folder: Path) -> Iterator[Event]:
     )
 
 
-def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
+def _fold(history: RunHistory, folder: Path, with_hosts: bool, lines: _Lines, damaged: set[str]) -> None:
     events = folder / "events" if strict_paths.is_dir(folder / "events") else folder
     logs: defaultdict[str, list[Path]] = defaultdict(list)
     for path in [
@@ -88,13 +97,11 @@ def _fold(folder: Path, with_hosts: bool, lines: _Lines) -> RunHistory:
         *(sorted(strict_paths.glob(folder, "hosts/*/events/*.jsonl")) if with_hosts else ()),
     ]:
         logs[path.name].append(path)
-    history = RunHistory()
-    sources = (_of_one_name(events / name, paths, lines) for name, paths in sorted(logs.items()))
+    sources = (_of_one_name(events / name, paths, lines, damaged) for name, paths in sorted(logs.items()))
     merged = heapq.merge(*sources, key=lambda event: event.time)
     for event in complete(merged, _read_summary(events), _read(events / "launcher.jsonl", lines)):
         if history.over is None:
             history.add(event)
-    return history
 
 
 def _read_summary(events: Path) -> dict[str, Any]:
@@ -111,10 +118,10 @@ def _read_summary(events: Path) -> dict[str, Any]:
     return summary
 
 
-def _of_one_name(copy: Path, paths: list[Path], lines: _Lines) -> Iterator[Event]:
+def _of_one_name(copy: Path, paths: list[Path], lines: _Lines, damaged: set[str]) -> Iterator[Event]:
     """Yield the events of the launcher's copy, which uses the launcher's clock, and then any newer ones on the hosts."""
     last = None
-    for last in _read(copy, lines):
+    for last in _read(copy, lines, damaged=damaged):
         yield last
     tails = (_after(last, path) for path in paths if path != copy)
     yield from heapq.merge(*tails, key=lambda event: event.time)
@@ -128,10 +135,16 @@ def _parts(path: Path) -> tuple[Path, Path]:
     return path.with_name(f"{path.name}.1"), path
 
 
-def _read(path: Path, lines: _Lines, is_checked: bool = True) -> Iterator[Event]:
+def _read(
+    path: Path, lines: _Lines, is_checked: bool = True, damaged: set[str] | None = None
+) -> Iterator[Event]:
     source = source_of(path.stem)
     for part in _parts(path):
-        for event in filter(None, (parse_event(*source, line) for line in lines(part))):
+        for line in lines(part):
+            if (event := parse_event(*source, line)) is None:
+                if damaged is not None and line:
+                    damaged.add(path.name)
+                continue
             if is_checked and event.format != FORMAT:
                 check_format(f"the event log {part}", event.format, FORMAT)
             yield event
