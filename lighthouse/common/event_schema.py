@@ -171,6 +171,9 @@ RANK_EVENTS: Mapping[str, Fields] = {
     "not_compared": {"reason": str},
     "fixed_split": {"reason": str, "needed_groups": int | None},
     "program": {"parts": dict, "version": int},
+    # "settings" has texts without secrets. "checkpoints" is their folder, or empty if the front end keeps no notes there.
+    "configured": {"base_step": int, "base_quorum_id": int, "checkpoints": str, "settings": dict},
+    "predecessor": {"note": str},
     "own_share": {"loader": str, "groups": int},
     "ordered": {"order": str},
     "gave_up": {"reason": str, "code": str | None},

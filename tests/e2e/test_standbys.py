@@ -158,7 +158,7 @@ def test_kills_of_ranks_standbys_and_the_zygote_lose_no_step_and_leak_nothing(
     made = {
         path.name for path in (run.folder / "run").iterdir() if not path.name.startswith("lighthouse.sqlite")
     }
-    assert made == {"events", "logs", "summary.json", "token"}
+    assert made == {"events", "logs", "provenance.json", "summary.json", "token"}
 
 
 def test_after_a_total_loss_training_resumes_from_the_newest_checkpoint_and_not_from_a_standby(

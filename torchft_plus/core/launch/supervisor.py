@@ -45,6 +45,8 @@ from torchft_plus.core.launch.faults.injector import FaultInjector
 from torchft_plus.core.launch.gone_checkpoints import gone_checkpoints
 from torchft_plus.core.launch.handover import HandoverWriter, read_handover
 from torchft_plus.core.launch.job_end import JobEnd
+from torchft_plus.core.launch.lineage.recorder import LaunchRecorder
+from torchft_plus.core.launch.lineage.search import is_trial
 from torchft_plus.core.launch.own_lighthouse.lighthouse_probe import LighthouseProbe
 from torchft_plus.core.launch.own_lighthouse.lighthouse_process import LighthouseProcess
 from torchft_plus.core.launch.own_lighthouse.lighthouse_reporter import LighthouseReporter
@@ -194,6 +196,10 @@ class Supervisor:
             launch_record.inherit_program(Path(earlier), folder, run)
             if not run.launch.rehearse:  # A rehearsal starts over.
                 self._inherited = lasting_differences.left_by(Path(earlier))
+        self._recorder: LaunchRecorder | None = None
+        if not (is_stock_job or is_trial(run, environment)):
+            in_background = self._follower.after_writes
+            self._recorder = LaunchRecorder(run, folder, environment, run_id, observer.say, in_background)
         self._fleet = make_fleet(run, folder, environment, security, self._log, self._follower, history.hosts)
 
         self._clock = LoopClock()
@@ -209,7 +215,13 @@ class Supervisor:
         self._outage = OutageWatch(table.outage_limit_ms, table.busy_timeout_ms)
 
         self._incarnations = Incarnations(
-            run.all_replica_ids, self._fleet, self._log, self._reporter.report, self._choose_version, run_id
+            run.all_replica_ids,
+            self._fleet,
+            self._log,
+            self._reporter.report,
+            self._choose_version,
+            run_id,
+            self._recorder.launch.id if self._recorder else None,
         )
         self._state = RunState(run, history, saved, self._fleet, self._incarnations, self._log, self._clock)
         self._attach_parts(folder, chaos)
@@ -274,6 +286,8 @@ class Supervisor:
         previous = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
             self._log_run()
+            if self._recorder is not None:
+                self._recorder.start()
             if self._notice is not None:
                 self._notice.tick()
             self._fleet.open(self._clock.now_s())
@@ -464,6 +478,8 @@ class Supervisor:
         self._hosts.provision(now_s)
         if self._updater is not None:
             self._updater.tick(now_s)
+        if self._recorder is not None:
+            self._recorder.tick()
         if self._notice is not None:
             self._notice.tick()
 
@@ -654,6 +670,8 @@ class Supervisor:
         self._observer.show_event(event)
         if self._updater is not None:
             self._updater.feed(event)
+        if self._recorder is not None:
+            self._recorder.feed(event)
 
     def _take_group_event(
         self, incarnation: Incarnation, event: Event, is_new_step: bool, now_s: float
@@ -775,6 +793,8 @@ class Supervisor:
         summary = self._history.summary(end, stopped_by, ended_at=time.time())
         if self._notice is not None:
             summary.stock_comparison = self._notice.update()
+        if self._recorder is not None:
+            self._recorder.close(summary.finished)
         launch = self._run.launch
         if launch.cluster.traits.keeps_hosts_to_try_again and not launch.rehearse:
             self._is_tried_again = summary.exit_code == ExitCode.TRY_AGAIN

@@ -28,6 +28,7 @@ from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.exits.exits import Exits
 from torchft_plus.core.manager.job.group.ranks import GroupRanks
 from torchft_plus.core.manager.job.inherited import InheritedDifferences
+from torchft_plus.core.manager.job.launch_notes import LaunchNotes
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
 from torchft_plus.core.manager.job.resuming.rehearsal_guard import RehearsalGuard
@@ -141,7 +142,9 @@ class Manager:
         named_start = NamedStart(job.resuming.run_checkpoints, job.writer, job.events, self.state)
         guard = RehearsalGuard(settings, status, job.events, job.resuming.peers_hold_state)
         job.parts.add(self.ranks, named_start, guard, self._publishing, self._exits)
-        job.parts.add(InheritedDifferences(job, self._runtime), LastCopy(job, self._runtime))
+        job.parts.add(
+            InheritedDifferences(job, self._runtime), LastCopy(job, self._runtime), LaunchNotes(job)
+        )
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)

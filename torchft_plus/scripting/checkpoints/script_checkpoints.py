@@ -18,6 +18,7 @@ from functools import partial
 from lighthouse.common.messages import Head
 from lighthouse.common.ownership import OWN_FOLDER
 from torchft_plus.core.manager.job.folders.history_file import change_history
+from torchft_plus.core.manager.job.launch_notes import LaunchNotes
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint
 from torchft_plus.core.manager.job.resuming.named_start import NamedStart
@@ -168,6 +169,7 @@ class ScriptCheckpoints(StepObserver):
             location = self._writable.name if "://" in self._writable.name else self._writable.root
             self._job.peers.checkpoint_folders.append(location)
             self._claims.before_training(self._writable, waits=not self._has_left_to_peers)
+            self._job.parts.get(LaunchNotes).folder = (self._writable.storage, self._writable.root)
         # The script has shown its intent, even if that save is never due.
         for order in self._without_step.values():
             if self._resumes_from(order.folder):

@@ -47,7 +47,7 @@ class FaultTolerantMixin(_Stock):
     pipeline_normalizes_loss = True
 
     def __init__(self, config: Any) -> None:
-        session = Session(self.plugin, self.connect, unfinished.folder_for(self.plugin, config))
+        session = Session(self.plugin, self.connect, unfinished.folder_for(self.plugin, config), config)
         self.ft_session = session
         self._trains = not config.checkpoint.create_seed_checkpoint
         self._compiles = config.compile.enable

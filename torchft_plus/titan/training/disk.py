@@ -26,6 +26,7 @@ from lighthouse.history.output import SEED_CHECKPOINT
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.config.urls import without_password
 from torchft_plus.core.manager.job.folders.owner import FolderInUse
+from torchft_plus.core.manager.job.launch_notes import LaunchNotes
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.resuming.loading import NoUsableCheckpoint, newest_usable
 from torchft_plus.core.manager.job.resuming.procedure import Format, resume
@@ -285,6 +286,8 @@ class Disk(StepObserver):
             job_of(self._context.manager).resuming.fallback.note(step, steps_per_commit)
         if (keeper := self._keeper()) is not None:
             keeper.owner.start()
+            notes = job_of(self._context.manager).parts.get(LaunchNotes)
+            notes.folder = (keeper.folder.storage, keeper.folder.root)
 
     def step_finished(self, outcome: StepOutcome) -> None:
         """At this process's first commit, tell the keeper whether the run continues from what was loaded here."""

@@ -30,6 +30,7 @@ from torchft_plus.core.data.streams.reader_state import to_json, to_stored
 from torchft_plus.core.internals.check import Feature, require
 from torchft_plus.core.manager import surviving_rank
 from torchft_plus.core.manager.job.exits.exits import Exits, evaluations_of
+from torchft_plus.core.manager.job.launch_notes import LaunchNotes
 from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_unknown
@@ -38,6 +39,7 @@ from torchft_plus.core.manager.manager import Manager, progress_of, restore_prog
 from torchft_plus.core.manager.stepper import Stepper
 from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
+from torchft_plus.core.process.launch_id import launch_id
 from torchft_plus.core.process.own_saves import run_name
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.core.process.scaling import declare_own_share
@@ -46,6 +48,7 @@ from torchft_plus.titan import program
 from torchft_plus.titan.config import TitanConfig
 from torchft_plus.titan.manager_setup import connect, loading_together, peers_hold_state, settings_of
 from torchft_plus.titan.metrics.shared_logger import SharedLogger
+from torchft_plus.titan.resolved import plain_config
 from torchft_plus.titan.setup_errors import setting_up
 from torchft_plus.titan.training import sources
 from torchft_plus.titan.training.accumulation import Accumulation
@@ -87,6 +90,7 @@ class Session:
         plugin: The validated configuration.
         connect_manager: Creates the Manager. By default it is the one that ``plugin`` describes.
         unfinished_folder: The result of ``unfinished.folder_for``.
+        config: torchtitan's config object, for the record of the launch.
     """
 
     def __init__(
@@ -94,6 +98,7 @@ class Session:
         plugin: TitanConfig,
         connect_manager: Callable[[], Manager] | None = None,
         unfinished_folder: str = "",
+        config: object = None,
     ) -> None:
         require(Feature.TITAN)
         self.plugin = plugin
@@ -109,6 +114,7 @@ class Session:
         """The adapter passes each assignment to ``gradient_accumulation_steps`` through it."""
         self._connect = connect_manager or (lambda: connect(plugin))
         self._unfinished_folder = unfinished_folder
+        self._plain_config = plain_config(config, plugin) if config is not None and launch_id() else None
 
         # Set while the trainer is built, and constant afterwards.
         self._place: GroupPlace
@@ -478,6 +484,7 @@ class Session:
             self.context.joined = manager
             job_of(manager).end.script_writes_output = program.is_users_script
             job_of(manager).parts.add(self._last_saves)
+            job_of(manager).parts.get(LaunchNotes).config = self._plain_config
             self._mode.join()
             self.port.register_state(manager)
             self._report_plan(manager)

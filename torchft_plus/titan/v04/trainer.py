@@ -79,7 +79,9 @@ class FaultTolerantTrainer(Trainer):
     """The validated configuration. Set on the class before the trainer is built."""
 
     def __init__(self, config: Any) -> None:
-        session = Session(self.plugin, unfinished_folder=unfinished.folder_for(self.plugin, config))
+        session = Session(
+            self.plugin, unfinished_folder=unfinished.folder_for(self.plugin, config), config=config
+        )
         self.ft_session = session
         # The stock constructor builds the engine from this attribute, so the class carries the session to it.
         bases = _around(self.engine_cls, FaultTolerantEngine, _StockBackward)

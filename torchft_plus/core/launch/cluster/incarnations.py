@@ -122,6 +122,7 @@ class Incarnations:
         version_for: Returns the version of a group's new incarnation, and whether it is a canary. Its second argument
             says whether the incarnation runs beside the current one.
         run_id: Passed to the ranks. See ``core/launch/run_id.py``.
+        launch_id: The end of each incarnation's id, unless adopted ones have another. By default it is random.
     """
 
     def __init__(
@@ -132,7 +133,9 @@ class Incarnations:
         report_exit: Callable[[Process], None],
         version_for: Callable[[str, bool], tuple[int, bool]],
         run_id: str = "",
+        launch_id: str | None = None,
     ) -> None:
+        self._launch_id = launch_id
         self.current: dict[str, Incarnation] = {}
         self.standbys: dict[str, Incarnation] = {}
         self.successors: dict[str, Incarnation] = {}
@@ -276,7 +279,7 @@ class Incarnations:
         )
 
     def _new_id(self) -> str:
-        return new_incarnation(next((known.id for known in self.current.values()), None))
+        return new_incarnation(next((known.id for known in self.current.values()), self._launch_id))
 
     def _make_current(self, incarnation: Incarnation) -> None:
         """Give it the next number, and discard the group's previous incarnation."""

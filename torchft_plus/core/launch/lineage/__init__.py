@@ -1,0 +1,1 @@
+"""Which launches belong to one training, and how their settings differ."""
