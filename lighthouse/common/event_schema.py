@@ -213,6 +213,7 @@ RANK_EVENTS: Mapping[str, Fields] = {
     },
     "own_timeout": {"seconds": _NUMBER},
     "resumed": {"step": int, "seconds": _NUMBER},
+    "save_order": {"id": str, "commit": int, "refused": bool},
     "save_due": {**_SAVE, "writer": str},
     "save_settled": _SAVE,
     "saving": _SAVE,
