@@ -183,8 +183,10 @@ class Ledger(RunHistory):
         seconds = max(0.0, account.time - account.began - sum(account.seconds.values()))
         self._spend({START if account.first_step is None else TAIL: seconds})
         if account.state not in ("finished", "stopped"):
-            account.last_costs = self._fresh
-            charge(self._fresh, seconds, seconds * self._gpus())
+            # The groups may still commit a step in which they were failing.
+            late = [cost for cost in self._open.values() if cost.failure.step + 1 >= self.record.step]
+            account.last_costs = self._fresh or late
+            charge(account.last_costs, seconds, seconds * self._gpus())
 
     def _gpus(self) -> int:
         return max(1, len(self.progress.included)) * self._ranks * self._gpus_per_rank

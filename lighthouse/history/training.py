@@ -114,8 +114,12 @@ def _missing(launches: Sequence[Launch], first_steps: Sequence[int | None]) -> l
                 f"resumed from step {first_steps[index]}, and no record of earlier launches was found"
             )
         if account is not None and account.exit_code is None:
-            is_last = launch is launches[-1]
-            texts.append("has no end: " + "it still runs, or " * is_last + "its launcher was killed")
+            why = (
+                "it still runs, or was killed"
+                if launch is launches[-1]
+                else "it was killed, or its log is torn"
+            )
+            texts.append(f"has no end: {why}")
         if index in ends:
             texts.append(f"lacks steps {ends[index].start} to {ends[index][-1]}")
         missing += [{"launch": index + 1, "text": text} for text in texts]

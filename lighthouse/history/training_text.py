@@ -22,6 +22,17 @@ def goodput_line(label: str, report: Entry) -> str:
     return f"{label}: {percent(report['goodput'])}." + (f" The rest: {', '.join(lost)}." if lost else "")
 
 
+def heading_lines(training: Entry) -> list[str]:
+    """Return a line that says which of several launches the summary describes."""
+    launches = training["launches"]
+    logged = [(index, one["folder"]) for index, one in enumerate(launches, 1) if "time" in one]
+    return [
+        f"Launch {index} of {len(launches)}, in {folder}:"
+        for index, folder in logged[-1:]
+        if len(launches) > 1
+    ]
+
+
 def training_lines(training: Entry) -> list[str]:
     """Return the lines that follow a launch's summary. For a single launch, they do not repeat its totals."""
     launches = training["launches"]

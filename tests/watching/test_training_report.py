@@ -26,7 +26,7 @@ from torchft_plus.core.config.backends import BACKENDS
 from torchft_plus.core.launch.events import event_folder
 
 ROOT = Path(__file__).parents[2]
-SCHEMA = json.loads((ROOT / "docs/report.schema.json").read_text())
+SCHEMA = jsonschema.Draft202012Validator(json.loads((ROOT / "docs/report.schema.json").read_text()))
 
 
 def near(value):
@@ -51,7 +51,7 @@ def totals_of(capsys):
     def read(place):
         assert main(["report", str(place), "--json"]) == 0
         report = json.loads(capsys.readouterr().out)
-        jsonschema.validate(report, SCHEMA)
+        SCHEMA.validate(report)
         totals = report["training"]
         assert sum(totals["account_s"].values()) == near(totals["time"] - totals["began"])
         assert sum(one["gpu_hours"] for one in totals["failures"]) <= totals["lost_gpu_hours"] + 1e-6
@@ -113,6 +113,7 @@ def test_the_text_has_messages_times_data_and_settings(tmp_path, text_of, monkey
         time.tzset()
         lines = text_of(five_launches(tmp_path).checkpoints).splitlines()
     for line in (
+        f"Launch 5 of 5, in {tmp_path / 'outputs/0005'}:",
         "It has reached step 120. Of 159 committed steps, 9 were lost and 30 rolled back.",
         "    last message: OSError: [Errno 116] Stale file handle",
         "    2027-01-15 09:05:20 CET, launch 1, after step 30: g1 on n1, 30.0 s, 0.2667 GPU hours",
@@ -190,8 +191,8 @@ def test_a_killed_launch_and_a_running_one_have_no_end(tmp_path, totals_of):
         ("running", 0),
     ]
     assert missing(totals) == [
-        "1 has no end: its launcher was killed",
-        "2 has no end: it still runs, or its launcher was killed",
+        "1 has no end: it was killed, or its log is torn",
+        "2 has no end: it still runs, or was killed",
     ]
 
 
@@ -229,6 +230,15 @@ def test_a_folder_of_any_release_is_a_training_of_one_launch(release, totals_of)
     assert [one["gpu_hours"] > 0 for one in totals["failures"]] == [True] * len(then["failures"])
 
 
+def test_syncs_are_counted_as_training_steps(totals_of):
+    folder = ROOT / "tests/compat/fixtures/0.7.0/runs/diloco_kill"
+    then = json.loads((folder / "summary.json").read_text())
+    totals = totals_of(folder)
+    window = then["steps_per_commit"]
+    assert totals["steps"] == totals["steps_committed"] == then["steps"] * window > then["steps"]
+    assert [one["step"] for one in totals["failures"]] == [one["step"] * window for one in then["failures"]]
+
+
 def test_earlier_launches_without_a_record_are_mentioned(tmp_path, totals_of):
     launch = MadeUpTraining(tmp_path).launch(500).train(510).end(0)
     assert missing(totals_of(launch.folder)) == [
@@ -257,8 +267,10 @@ def test_messages_that_differ_only_in_numbers_have_one_cause(one, other, is_same
     assert (cause_of(first) == cause_of(second)) is is_same
 
 
-def test_the_text_keeps_its_length_and_the_work_follows_the_logs(tmp_path, text_of, totals_of, monkeypatch):
-    training = a_month(tmp_path, 200)
+@pytest.mark.slow
+@pytest.mark.parametrize("launches", [21, pytest.param(201, marks=pytest.mark.long)])
+def test_the_text_keeps_its_length_and_the_work_follows_the_logs(launches, tmp_path, text_of, monkeypatch):
+    training = a_month(tmp_path, launches)
     counts = Counter()
     parse, close = event_folder.parse_event, Ledger.close
 
@@ -268,7 +280,7 @@ def test_the_text_keeps_its_length_and_the_work_follows_the_logs(tmp_path, text_
 
     def counted_close(ledger):
         counts["launches"] += 1
-        if counts["launches"] in (20, 200):
+        if counts["launches"] in (3, launches):
             gc.collect()
             counts["events", counts["launches"]] = sum(type(one) is Event for one in gc.get_objects())
         return close(ledger)
@@ -279,10 +291,10 @@ def test_the_text_keeps_its_length_and_the_work_follows_the_logs(tmp_path, text_
     assert counts["parsed"] == sum(
         log.read_bytes().count(b"\n") for log in tmp_path.glob("outputs/*/events/*")
     )
-    assert counts["launches"] == 200 and counts["events", 200] <= counts["events", 20]
+    assert counts["launches"] == launches and counts["events", launches] <= counts["events", 3]
     assert len(lines) < 130
     causes = [int(match[1]) for line in lines if (match := re.match(r"  (\d+) x .* GPU hours; hosts", line))]
-    assert sorted(causes) == [666, 667, 667]
+    assert causes == [10 * launches // 3] * 3
 
 
 def test_many_distinct_causes_and_hosts_are_added_up_in_one_line(tmp_path, text_of):

@@ -28,7 +28,7 @@ from lighthouse.history.model_reservations import labels_of
 from lighthouse.history.nodes import host_label
 from lighthouse.history.progress import head_count
 from lighthouse.history.report import SCHEMA, report_of
-from lighthouse.history.training_text import goodput_line, training_lines
+from lighthouse.history.training_text import goodput_line, heading_lines, training_lines
 from lighthouse.history.units import duration, number, percent
 from lighthouse.page.document import document
 from lighthouse.tools import SECURITY, Command, PlaceParser, add_place, locate
@@ -132,7 +132,8 @@ def _report(options: argparse.Namespace) -> int:
         ) from error
     lines = [*report["summary"], goodput_line("Goodput", report), *_slow(report)] if report["summary"] else []
     lines += [report["baseline"]["comparison"]] if "baseline" in report else []
-    lines += training_lines(report["training"]) if "training" in report else []
+    if "training" in report:
+        lines = [*heading_lines(report["training"]), *lines, *training_lines(report["training"])]
     print("\n".join([*lines, f"The plots are in {out}."]))
     return GOOD
 
