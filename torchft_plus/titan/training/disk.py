@@ -445,7 +445,7 @@ class Disk(StepObserver):
             events.emit("saved", step=step, last=True, name=SEED_CHECKPOINT, resumable=False)
         return True
 
-    def save_on_request(self, step: int, is_extra: bool) -> None:
+    def save_between_regular(self, step: int, is_extra: bool) -> None:
         """Write a checkpoint like a regular one, unless that of ``step`` was due anyway. See ``save``."""
         port = self._context.port.checkpoints
         if port is not None and not port.is_due(step, False):

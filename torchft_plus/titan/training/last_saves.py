@@ -101,7 +101,7 @@ class LastSaves(StepObserver):
         steps = self._port.completed_steps
         reshard_all()
         try:
-            self._disk.save_on_request(self._rewind(), is_extra=not self._folder)
+            self._disk.save_between_regular(self._rewind(), is_extra=not self._folder)
         finally:
             self._port.completed_steps = steps
 
