@@ -49,6 +49,7 @@ class Code(StrEnum):
     DATA_CHANGE_LATE = "data_change_late"
     DATA_CHANGE_RESTARTED = "data_change_restarted"
     GROUPS_DATA_DIFFERS = "groups_data_differs"
+    DATA_SKIPPED = "data_skipped"
 
     # Differences from the stock job
     LOSS_NEEDS_WHOLE_BATCH = "loss_needs_whole_batch"

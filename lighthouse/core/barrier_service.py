@@ -13,7 +13,7 @@ During training, the service tells a new writer which saves of the previous step
 from __future__ import annotations
 
 import re
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -41,7 +41,8 @@ WHO_HAS_RAISED = "who has raised"
 """Values of ``waits_for`` in the single report of any rank, which is not its group's state (rule E11).
 
 The first says that an exception ends the group at ``head``. The answer to both is FAILED if a group has said so, and its
-``awaited`` has the live groups that have not, and may hold that head.
+``awaited`` has the live groups that have not, and may hold that head. A process that has raised on a batch describes that in
+``reached``. The answer's ``results`` have one such line for each process at that step, with its replica_id in front.
 """
 FINISHED = "finished"
 """In ``BarrierReport.reached``: the group has finished training, so a launcher starts no further process."""
@@ -206,6 +207,8 @@ class BarrierService:
         self._without_writer: set[Process] = set()
         # By replica_id, the last process that has reported ``RAISED``, with its head.
         self._raised: dict[str, tuple[Process | None, Head]] = {}
+        # The last processes that have raised on a batch: the step of the head, the replica_id, the process and its report.
+        self._failed_batches: deque[tuple[int, str, Process | None, str]] = deque(maxlen=_KEPT_WORK)
         self._storage = StorageReports()
 
     # --- events ---------------------------------------------------------------------------------------------
@@ -311,10 +314,20 @@ class BarrierService:
             self._raised[name] = (processes.get(name), head)
             if len(self._raised) > _KEPT_WORK:
                 del self._raised[next(iter(self._raised))]
+            if report.reached:
+                self._note_failed_batch(head.step, name, processes.get(name), min(report.reached))
         ending = {process for process, _ in self._raised.values()}
         others = tuple(name for name in _training_steps(view, head) if processes[name] not in ending)
         has_raised = any(at == head for _, at in self._raised.values())
-        return Answer(BarrierAction.FAILED if has_raised else BarrierAction.CONTINUE, awaited=others)
+        lines = [f"{name} {batch}" for step, name, _, batch in self._failed_batches if step == head.step]
+        verdict = BarrierAction.FAILED if has_raised else BarrierAction.CONTINUE
+        return Answer(verdict, awaited=others, results=dict[int, Result](enumerate(lines)))
+
+    def _note_failed_batch(self, step: int, name: str, process: Process | None, batch: str) -> None:
+        """Keep the first report of a group's ranks. A later one may arrive when its process is no longer known."""
+        earlier = [one for at, group, one, _ in self._failed_batches if (at, group) == (step, name)]
+        if not earlier or process not in (None, *earlier):
+            self._failed_batches.append((step, name, process, batch))
 
     def _about_storage(self, report: BarrierReport, head: Head, now_ms: int) -> BarrierAction:
         """Relieve a group with silent storage if another could write the state, or has done so as the writer (rule E12)."""

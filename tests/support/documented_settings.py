@@ -35,6 +35,7 @@ VALUES = {
     "max_nonfinite_steps": (3, 4),
     "on_spike": ("off", "report"),
     "spike_factor": (4.5, 20.0),
+    "skip_data": ("900", "910,920-930"),
     "autosave": ("off", "saves of 7"),
     "autosave_every_s": (90.5, 30.0),
     "batch": ("wait", "elastic"),
@@ -50,8 +51,8 @@ VALUES = {
 """The first value is not the default, and one group on a CPU can train with it. The second differs from it."""
 OF_MANAGER = [field.name for field in fields(Options)]
 OF_LOADER = [field.name for field in fields(LoaderOptions)]
-_APART = ("exact_sums", "batch")
-TOGETHER = [[key for key in KEYS if key not in _APART], *([key] for key in _APART)]
+_APART = ("exact_sums", "batch", "skip_data")
+TOGETHER = [[key for key in KEYS if key not in _APART], ["exact_sums"], ["batch", "skip_data"]]
 """All keys, in sets whose first values do not conflict."""
 
 

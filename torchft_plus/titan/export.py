@@ -12,6 +12,8 @@ import shutil
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +28,10 @@ from torchft_plus.core.config import ConfigError
 from torchft_plus.core.data.copies.identity import Identity
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
+from torchft_plus.core.data.streams.dropping import dropping_pass
 from torchft_plus.core.data.streams.reader_state import from_stored
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of
+from torchft_plus.core.manager.record_encoding import RunValues, cut_at, has_skips
 from torchft_plus.titan import versions
 from torchft_plus.titan.adapters import StockLoaders, complete, load_adapter
 from torchft_plus.titan.config import read
@@ -106,14 +110,24 @@ def _states(path: str, saved: SavedHead, loaders: StockLoaders) -> Iterator[dict
             position = saved.positions.get(str(index), 0) - lag_of(str(index), readers)
             with Identity(*place.in_stock_job(virtual_group)):
                 loader = loaders.build(dp_rank=rank, dp_world_size=ranks)
-                state = _state_at(position, loaders, loader, str(index), readers)
+                state = _state_at(position, loaders, loader, str(index), readers, saved.run_values)
             print(f"found the position of data-parallel rank {rank}", flush=True)
             yield state
 
 
 def _state_at(
-    position: int, loaders: StockLoaders, loader: Any, name: str, readers: Mapping[str, Any]
+    position: int,
+    loaders: StockLoaders,
+    loader: Any,
+    name: str,
+    readers: Mapping[str, Any],
+    values: RunValues,
 ) -> dict[str, Any]:
+    def iterate(start: int) -> AbstractContextManager[Iterator[Any]]:
+        if has_skips(values):
+            return dropping_pass(loader, start, partial(cut_at, values), lambda _: None)
+        return one_pass(loader)
+
     reader = CheckedReader(
         loader,
         name,
@@ -122,7 +136,7 @@ def _state_at(
         epochs=1,
         note_every=1,
         state_every=None,
-        iterate=lambda start: one_pass(loader),
+        iterate=iterate,
     )
     try:
         reader.adopt(readers)

@@ -135,6 +135,7 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
     )
     context = SimpleNamespace(
         manager=manager,
+        cuts=SimpleNamespace(exist=False, at=lambda position: 0),
         plugin=SimpleNamespace(fault_tolerance=table),
         port=SimpleNamespace(
             loader=loaders.own,

@@ -66,6 +66,8 @@ class Group:
         self.context = SimpleNamespace(
             manager=SimpleNamespace(reader_states=states, positions={}, events=events, __job__=lambda: job),
             has_other_loader=False,
+            cuts=SimpleNamespace(exist=False, at=lambda position: 0),
+            joined=None,
             plugin=SimpleNamespace(fault_tolerance=table),
             port=SimpleNamespace(
                 loader=loaders.own,

@@ -13,6 +13,7 @@ from lighthouse.common.timeouts import DEFAULT_BUSY_TIMEOUT_MS, DEFAULT_TIMEOUT_
 from torchft_plus.core.config.errors import ConfigError
 from torchft_plus.core.config.resolution import resolve, split_list, variables_of
 from torchft_plus.core.config.resolution import variable_of as variable_of
+from torchft_plus.core.config.skip_data import SkippedSteps
 from torchft_plus.core.config.spellings import OFF_WORDS
 from torchft_plus.core.config.tables import load_table, number
 
@@ -83,12 +84,15 @@ class Options:
     """Whether a gradient that is far larger than recent ones is only reported, kept out of the step, or not looked for."""
     spike_factor: float = number(DEFAULT_SPIKE_FACTOR, 1, above=True)
     """A gradient is a spike if its norm is this many times the largest of recent steps."""
+    skip_data: str = ""
+    """The steps whose data the run drops, such as "12,40-45". Checkpoints record them. See ``SkippedSteps``."""
     autosave: Literal["off", "none", "false"] | str = ""
     """A path or URL where the job saves its state and resumes from it by itself, or "off". Empty: the launcher's default."""
     autosave_every_s: float | None = number(None, 0, above=True)
     """Seconds between two autosaves. None: at least 600, and more if the saves are slow."""
 
     def __post_init__(self) -> None:
+        SkippedSteps.parse(self.skip_data)
         codes = [code.value for code in Code if code is not Code.UNKNOWN]
         for name in self.accept_differences:
             if name not in codes:

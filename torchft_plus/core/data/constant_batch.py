@@ -21,9 +21,11 @@ from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.run_seed import propose_seed
 from torchft_plus.core.data.sources.batch_reader import BatchFeed, BatchReader
 from torchft_plus.core.data.step import Role, StepRunner, StepSetup
+from torchft_plus.core.manager.job.bad_batches import BatchPlace
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.job.skipped_data import SkippedData
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
 from torchft_plus.core.manager.training.outcome import ManagerError, StepOutcome, StepPlan
@@ -122,6 +124,7 @@ class ConstantBatch[B]:
             attach=attach,
             per_rank=bool(per_rank),
         )
+        job_of(manager).parts.get(SkippedData).declare()
         may_need_per_rank = per_rank is None and attach and settings.group_world_size > 1
         if may_need_per_rank and any(map(_averages_ranks, model.modules())):
             logger.warning(
@@ -155,6 +158,8 @@ class ConstantBatch[B]:
 
 class _FunctionReader[B](BatchReader[B]):
     """Reads with the ``load`` and ``open_shard`` of a ``ConstantBatch``."""
+
+    skips_by_position = True
 
     def __init__(
         self, load: Callable[[int, int], B], open_ahead: Callable[[int, int], object] | None
@@ -195,6 +200,7 @@ class ConstantBatchRunner[B]:
         reader: reads the micro-batches.
         forward_backward: computes a micro-batch, and returns this rank's part of its summed loss over its ``divisor``.
         audit_batches: returns the one micro-batch that all groups compute in an audit.
+        virtual_rank: returns the rank of the stock job that this rank acts as for a virtual group. Messages name it.
         model_seed_rank: ranks with the same number draw the same random numbers in the forward. By default, those
             that share a batch do.
         before_wait: called on all ranks when a round's last backward is queued, before the host waits for the device.
@@ -214,6 +220,7 @@ class ConstantBatchRunner[B]:
         stride: int,
         attach: bool = False,
         per_rank: bool = False,
+        virtual_rank: Callable[[int], int] = lambda virtual_group: virtual_group,
         model_seed_rank: int | None = None,
         before_wait: Callable[[], None] = lambda: None,
         on_start_over: Callable[[], None] = lambda: None,
@@ -238,13 +245,13 @@ class ConstantBatchRunner[B]:
         reading_seed_rank = manager.ranks.rank if per_rank else 0
         if model_seed_rank is None:
             model_seed_rank = reading_seed_rank
-        self._feed = BatchFeed(manager, reader, stride, reading_seed_rank, model_seed_rank)
+        self._feed = BatchFeed(manager, reader, stride, reading_seed_rank, model_seed_rank, virtual_rank)
         self._setup = StepSetup(
             manager,
             job.step.calls,
             self._sums,
             seed=0,
-            virtual_rank=lambda virtual_group: virtual_group,
+            virtual_rank=virtual_rank,
             open=self._feed.await_opener,
             read=self._read,
             filler=audit_batches,
@@ -440,6 +447,9 @@ class _ConstantStep[B](StepRunner):
         else:
             position = self._feed.position(accumulation.virtual_group, accumulation.index)
             self._feed.seed_forward(accumulation.virtual_group, position, "backward")
+
+    def _place(self) -> BatchPlace:
+        return self._feed.place(self.accumulation.virtual_group, self.accumulation.index)
 
     @property
     def counts(self) -> bool:

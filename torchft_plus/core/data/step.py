@@ -30,6 +30,8 @@ import torch
 from torchft_plus.core.data.checks.batch_digest import contents_of
 from torchft_plus.core.data.checks.fingerprint import MAX_NORMS, fingerprint, gradient_result
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
+from torchft_plus.core.manager.job.bad_batches import BatchPlace
+from torchft_plus.core.manager.job.batch_blame import BatchBlame
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
@@ -243,6 +245,7 @@ class StepRunner:
         self._epoch = epoch
         self._first_batch = first_batch
         self._forwards = attributes_of(setup.manager.state).forwards
+        self._blame = job_of(setup.manager).parts.get(BatchBlame)
         self.number = setup.manager.current_step()
         self.advice = ""
         """See ``StepControl``."""
@@ -299,7 +302,7 @@ class StepRunner:
             if setup.calls.starts_over:
                 self._start_over()
             else:
-                job_of(setup.manager).parts.get(LastCopy).before_taking_over()
+                job_of(setup.manager).parts.get(LastCopy).before_taking_over(outcome.top_up)
             yield from self._compute(outcome.top_up, has_work=True)
             outcome = self._vote()
 
@@ -384,10 +387,18 @@ class StepRunner:
                 self._begin_batch(share_done=done / len(batches))
                 is_sampled = may_sample and index == 0
                 with self._sampling() if is_sampled else contextlib.nullcontext():
+                    self._blame.computing = None if role is Role.FILLS else self._place()
                     yield batches[index]
+                    self._blame.computing = None
                     self._end_batch()
             self._batch_queued(share_done=done / len(own))
         self._forwards.accumulation_ended()
+
+    def _place(self) -> BatchPlace:
+        """Return where the running batch is in the data."""
+        running = self.accumulation
+        position = self._first_batch + running.index
+        return BatchPlace(running.virtual_group, running.virtual_rank, position, self._epoch)
 
     def _batch_queued(self, share_done: float) -> None:
         """Use the time in which the device computes a batch, which completes this share of the group's part in an accumulation."""

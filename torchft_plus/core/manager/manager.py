@@ -36,6 +36,7 @@ from torchft_plus.core.manager.job.run_record import SavedProgress
 from torchft_plus.core.manager.job.saves.calls import Save
 from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.services import JobServices, job_of
+from torchft_plus.core.manager.job.skipped_data import SkippedData
 from torchft_plus.core.manager.job.status import RankStatus
 from torchft_plus.core.manager.job.steps import iterate_steps
 from torchft_plus.core.manager.record_encoding import decode_positions, encode_positions, public_positions
@@ -145,6 +146,7 @@ class Manager:
         job.parts.add(
             InheritedDifferences(job, self._runtime), LastCopy(job, self._runtime), LaunchNotes(job)
         )
+        job.parts.add(SkippedData(job))
         self._stepper = Stepper(self, job, self._runtime, self._generators, self._first_start)
         job.parts.add(self._stepper)
         self._end = RankEnd(job, self._runtime)

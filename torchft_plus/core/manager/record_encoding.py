@@ -71,6 +71,46 @@ def public_positions(positions: Positions, values: RunValues) -> dict[str, int]:
     return public
 
 
+# --- the fields of skipped data ---
+
+_SPAN = "skips steps "
+"""Followed by the first and the last of them, as in "12-15". Only the field's presence counts."""
+_CUT = "drops batches at "
+"""Followed by a position. The value is the number of batches that TorchTitan's loaders drop there."""
+
+
+def has_skips(values: RunValues) -> bool:
+    """Return whether the run has skipped data, or will."""
+    return any(name.startswith((_SPAN, _CUT)) for name in values)
+
+
+def skipped_spans(values: RunValues) -> list[range]:
+    """Return the steps whose data the run skips."""
+    ends = [name.removeprefix(_SPAN).split("-") for name in values if name.startswith(_SPAN)]
+    return [range(int(first), int(last) + 1) for first, last in ends]
+
+
+def with_skipped_spans(values: RunValues, spans: Iterable[range]) -> dict[str, int]:
+    """Return ``values`` with ``spans`` as their ``skipped_spans``."""
+    others = {name: value for name, value in values.items() if not name.startswith(_SPAN)}
+    return others | {f"{_SPAN}{span[0]}-{span[-1]}": 1 for span in spans}
+
+
+def cut_at(values: RunValues, position: int) -> int:
+    """Return how many batches are dropped before the one at ``position``."""
+    return values.get(f"{_CUT}{position}", 0)
+
+
+def with_cuts_from(values: RunValues, start: int, cuts: Mapping[int, int]) -> dict[str, int]:
+    """Return ``values`` with ``cuts`` in place of those from position ``start`` on."""
+    kept = {
+        name: value
+        for name, value in values.items()
+        if not name.startswith(_CUT) or int(name.removeprefix(_CUT)) < start
+    }
+    return kept | {f"{_CUT}{position}": batches for position, batches in cuts.items()}
+
+
 # --- the fields of a script's loader ---
 #
 # A step commits these together with the loader's position, and ``Manager.positions`` and ``Manager.reader_states`` include them.

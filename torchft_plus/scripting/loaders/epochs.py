@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from dataclasses import dataclass
 from lighthouse.common.reservations import Code, Reservation
 from torchft_plus.core.data.checks.terms import JobTerms
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.job.skipped_data import SETTING, SkippedData
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.training.outcome import RegistrationError
 from torchft_plus.core.manager.training.step_data import LoopPhase
@@ -70,6 +72,7 @@ class EpochLoop(ABC):
         """The fewest steps that the loop has taken for one draw. A GAN takes two."""
         self._is_cut_off = job_of(manager).end.is_cut_off
         self._was_cut_off = False
+        self._skipped_data = job_of(manager).parts.get(SkippedData)
         manager.follow(self)
         self._held = job_of(manager).resuming.held_values
         self._begun = job_of(manager).record.epochs
@@ -140,7 +143,14 @@ class EpochLoop(ABC):
 
     def positions(self) -> dict[str, int]:
         """See ``DataOfSteps``."""
-        return self._positions_after(self._draw) if self._draw and self._manager.is_participating() else {}
+        if not self._manager.is_participating():
+            return {}
+        if self._draw is None and self._skipped_data.due:
+            raise DataLoopError(
+                f"{SETTING} drops data before step {self._manager.current_step() + 1}, but that step has drawn no batch"
+                f" from the loader {self._name!r}: name a step that draws from every loader"
+            )
+        return self._positions_after(self._draw) if self._draw else {}
 
     def step_ended(self) -> None:
         """See ``DataOfSteps``."""
@@ -255,7 +265,25 @@ class EpochLoop(ABC):
 
     def _committed(self) -> int:
         # A step asks many times, and ``Manager.positions`` makes a copy.
-        return self._source.committed(job_of(self._manager).step.data.positions)
+        source = self._source
+        position = source.committed(job_of(self._manager).step.data.positions)
+        # Skipped data counts as committed, so that the next step begins after it, possibly in the next epoch.
+        for _ in range(self._skipped_data.due):
+            start = source.readable(position)
+            ends_epoch = source.batches_before(start) + self.accumulate >= (source.batches or math.inf)
+            position = source.committed(source.positions_after(start, self.accumulate, ends_epoch))
+        return position
+
+    def _declare_skipping(self) -> None:
+        """Tell the Manager whether ``_committed`` can pass over the data of steps."""
+        source = self._source
+        longest = max(map(len, self._skipped_data.planned.spans), default=0)
+        obstacle = ""
+        if source.is_stream or source.batches is None:
+            obstacle = "a script's stream cannot be opened after a batch without reading that"
+        elif longest * self.accumulate >= source.batches:
+            obstacle = "as many consecutive steps could leave out a whole epoch"
+        self._skipped_data.declare(obstacle)
 
     def _restore_held(self) -> None:
         self._held.restore(self._manager.state)
@@ -268,7 +296,10 @@ class EpochLoop(ABC):
     def _unclosed_epoch(self) -> int | None:
         """Return the epoch of a loaded checkpoint that has all its batches, but not its closing code. Otherwise None."""
         epoch = self._begun.get(self._inside, -1)
-        complete = epoch >= 0 and self._committed() == (epoch + 1) * self._source.period
+        end = (epoch + 1) * self._source.period
+        complete = epoch >= 0 and (
+            self._committed() == end or (self._skipped_data.due and self._committed() > end)
+        )
         return epoch if complete and not self._manager.started else None
 
     def _close(self, epoch: int, last: bool) -> Iterator[int]:

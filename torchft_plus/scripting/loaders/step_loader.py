@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from torch.utils.data import DataLoader
@@ -20,6 +21,7 @@ from torchft_plus.core.data.policy import batch_policy
 from torchft_plus.core.data.randomness.seeding import generators_kept, seed_all, seed_of
 from torchft_plus.core.data.sources.closing import close_with
 from torchft_plus.core.data.step import Step, StepSetup
+from torchft_plus.core.manager.job.bad_batches import BatchPlace, on_batch
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.group_index import group_in_run
 from torchft_plus.core.manager.job.resuming.held_values import HeldValues
@@ -355,7 +357,7 @@ class StepLoader(EpochLoop):
     def _take_one(self, virtual_group: int, position: int, begins_step: bool) -> list[Read]:
         self._open(virtual_group, position)
         if self._sample is None or not begins_step or self.batch == "elastic":
-            return self._data.cursors.take(self._place.of(virtual_group), position, 1)
+            return self._take(virtual_group, position, 1)
         reads = self._take_first(virtual_group, position, 1)
         if self._sample.watches(virtual_group):
             self._sample.computed(virtual_group)
@@ -403,6 +405,7 @@ class StepLoader(EpochLoop):
             self._set_mode(mode)
         self._data.settle()
         self._add_terms()
+        self._declare_skipping()
         groups = self._place.groups
         if (cost := self._source.cost_of_failures()) and groups > 1 and not self._place.rank:
             logger.warning("%s", cost)
@@ -655,7 +658,20 @@ class StepLoader(EpochLoop):
 
     def _open(self, virtual_group: int, position: int | None = None) -> None:
         self._follow_seed()
-        self._data.open(self._place.of(virtual_group), self._position() if position is None else position)
+        start = self._position() if position is None else position
+        with on_batch(lambda: self._batch_place(virtual_group, start)):
+            self._data.open(self._place.of(virtual_group), start)
+
+    def _batch_place(self, virtual_group: int, position: int) -> BatchPlace:
+        source = self._source
+        virtual_rank = self._place.of(virtual_group)
+        return BatchPlace(
+            virtual_group, virtual_rank, source.batches_before(position), position // source.period
+        )
+
+    def _take(self, virtual_group: int, position: int, count: int) -> list[Read]:
+        with on_batch(lambda: self._batch_place(virtual_group, position)):
+            return self._data.cursors.take(self._place.of(virtual_group), position, count)
 
     def _read(self, virtual_group: int) -> list[Any]:
         draw = self._draw
@@ -669,10 +685,7 @@ class StepLoader(EpochLoop):
 
     def _take_first(self, virtual_group: int, position: int, count: int) -> list[Read]:
         """Return the batches with which ``virtual_group`` begins a step."""
-
-        def take() -> list[Read]:
-            return self._data.cursors.take(self._place.of(virtual_group), position, count)
-
+        take = partial(self._take, virtual_group, position, count)
         return (
             take()
             if self._sample is None

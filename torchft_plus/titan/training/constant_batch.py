@@ -162,6 +162,7 @@ class ConstantSteps(GradientSteps):
             forward_backward=self._forward_backward,
             audit_batches=lambda: [self._audit_batch()],
             stride=self._port.pipeline_batches,
+            virtual_rank=context.virtual_rank,
             model_seed_rank=seeds.index(script_seed()),
             before_wait=self._count_next_tokens,
             on_start_over=lambda: self._losses.begin(self._context.step),
@@ -511,7 +512,7 @@ class VirtualGroupReaders(BatchReader[list[Batch]]):
         """Bring the reader of ``virtual_group`` to ``position``. After an error, the next call begins with a new loader."""
         reader = self._reader(virtual_group, may_be_own)
         reader.batches.commit_up_to(position)
-        if reader.batches.is_at(position):
+        if reader.is_at(position):
             return
         try:
             reader.prepare(position)

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from lighthouse.common.reservations import Reservation
 from torchft_plus.core.config.batch import BatchMode
+from torchft_plus.core.manager.job.bad_batches import BatchPlace
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.protocol.control_blocks import LOSS_SUM, LOSS_WEIGHT
@@ -22,6 +23,7 @@ from torchft_plus.titan.training.accumulation import Accumulation
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import TrainerPort
+from torchft_plus.titan.training.skips import Cuts
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +50,10 @@ class Context:
     """The losses of the current step's micro-batches."""
     computed_step: int | None = None
     """The step of the last forward, or None if this process has started none."""
+    cuts: Cuts = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.cuts = Cuts(self)
 
     @property
     def manager(self) -> Manager:
@@ -69,6 +75,16 @@ class Context:
     def batches_per_step(self) -> int:
         """The number of batches that one rank reads from a virtual group per step."""
         return self.port.accumulation_steps * self.port.pipeline_batches
+
+    def virtual_rank(self, virtual_group: int) -> int:
+        """Return the data-parallel rank of the stock job whose batches this rank reads for ``virtual_group``."""
+        layout = self.port.layout
+        data_ranks = layout.dp_replicate * layout.dp_shard
+        return virtual_group * data_ranks + dist.get_rank() // (layout.cp * layout.tp) % data_ranks
+
+    def place(self, virtual_group: int, position: int) -> BatchPlace:
+        """Return this rank's batch of ``virtual_group`` at ``position``, for a message."""
+        return BatchPlace(virtual_group, self.virtual_rank(virtual_group), position)
 
     @property
     def reads_ahead(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -70,7 +71,7 @@ class CommittedBatches:
         self._held: list[Batch] = []
         """The batches that were read but are not committed. The first one is at the position ``committed``."""
         self._failure: Exception | None = None
-        """What ``read_ahead`` has met in place of the batch after ``_held``."""
+        """What reading has raised in place of the batch after ``_held``."""
         self._sample: Batch | None = None
         """The batch that was read last. It survives commits and seeks, and serves as the placeholder."""
         self._given = 0
@@ -101,6 +102,10 @@ class CommittedBatches:
         self._batches = self._prepare(self._load(position))
         self.committed = position
 
+    def forget(self) -> None:
+        """Make the next ``seek`` start over, whatever its position."""
+        self._batches = None
+
     def prefetch(self, count: int) -> list[Batch]:
         """Return the first ``count`` batches of the next step. ``step`` will yield them too."""
         self._fill(count)
@@ -111,10 +116,8 @@ class CommittedBatches:
 
         The error, such as the end of the data, is raised when a step needs that batch.
         """
-        try:
+        with suppress(Exception):
             self._fill(self._given + count)
-        except Exception as error:  # noqa: BLE001 - This runs the user's loader, and ``_fill`` raises it again.
-            self._failure = error
         return self._held[self._given : self._given + count]
 
     def _fill(self, count: int) -> None:
@@ -123,7 +126,11 @@ class CommittedBatches:
         while len(self._held) < count:
             if self._failure is not None:
                 raise self._failure
-            self._sample = next(self._batches)
+            try:
+                self._sample = next(self._batches)
+            except Exception as error:
+                self._failure = error
+                raise
             self._held.append(self._sample)
 
     def placeholders(self) -> Iterator[Batch]:

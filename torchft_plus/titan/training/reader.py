@@ -12,6 +12,8 @@ from torchft_plus.core.data.copies.changes import ChangeReplayer
 from torchft_plus.core.data.sources.closing import one_pass, stop_workers
 from torchft_plus.core.data.sources.held import held
 from torchft_plus.core.data.streams.checked_reader import CheckedReader, Match
+from torchft_plus.core.data.streams.dropping import dropping_pass
+from torchft_plus.core.manager.job.bad_batches import BatchPlace, may_pass, on_batch, place_of
 from torchft_plus.core.manager.training.readers import ReaderState
 from torchft_plus.titan.training.checkpoint import RESTART_DATA
 from torchft_plus.titan.training.context import Context
@@ -67,6 +69,8 @@ class VirtualGroupReader:
         )
         self.batches = CommittedBatches(self._load, context.port.timed)
         self._is_prepared = False
+        self._began_with: tuple[bool, int] | None = None
+        """What ``_known_cuts`` was when the last pass began."""
         self._lag = 0
         """See ``lag_of``. ``batches`` has the virtual group's positions, and ``_checked`` has the loader's."""
 
@@ -78,16 +82,35 @@ class VirtualGroupReader:
     def plan_seek(self, wanted: int | None = None) -> Callable[[], None] | None:
         """See ``Reader``. The seek also prefetches the first batch, which is the slowest."""
         position = self._context.manager.positions.get(self.name, 0) if wanted is None else wanted
-        if self.batches.is_at(position):
+        if self.is_at(position):
             return None
         kept = self._context.manager.reader_states
 
         def seek() -> None:
             self._adopt(kept, position)
             self.batches.seek(position)
-            self.batches.prefetch(1)
+            try:
+                self.batches.prefetch(1)
+            except Exception as error:
+                # A bad row raises again in the step that needs it. Only there can the run name it, and stop.
+                if not position or place_of(error) is None or may_pass(error):
+                    raise
 
         return seek
+
+    def is_at(self, position: int) -> bool:
+        """Return whether the next step starts at ``position``. A joiner may have read before it knew the run's cuts."""
+        if self._began_with not in (None, self._known_cuts()):
+            self._began_with = None
+            self._is_prepared = False
+            with self._unrecorded:
+                self._checked.forget()
+            self.batches.forget()
+        return self.batches.is_at(position)
+
+    def _known_cuts(self) -> tuple[bool, int]:
+        cuts = self._context.cuts
+        return cuts.exist, cuts.at(0)
 
     def prepare(self, position: int) -> None:
         """Bring the loader to ``position`` on any thread, so that a later ``seek`` has only the rest to read."""
@@ -145,11 +168,19 @@ class VirtualGroupReader:
     def _remaining(self) -> Iterator[Batch]:
         copies = self._context.port.may_reuse_memory(self._loader)
         while True:
-            with self._unrecorded, self._identity:
+            with self._unrecorded, self._identity, on_batch(self._next_place):
                 read = next(self._checked, None)
             if read is None:
                 return
             yield held(read[0]) if copies else read[0]
+
+    def _next_place(self) -> BatchPlace | None:
+        """Return the batch that is being read, or None for one that no step trains on, such as a placeholder."""
+        context = self._context
+        position = self._checked.position + self._lag
+        if context.joined is None or position < context.all_positions.get(self.name, 0):
+            return None
+        return context.place(self._virtual_group.index, position)
 
     def _read_to(self, position: int) -> None:
         with self._unrecorded, self._identity:
@@ -179,7 +210,10 @@ class VirtualGroupReader:
     def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:
         """Open one pass over the loader. Like the stock trainer, this calls no ``set_epoch``."""
         self._follow(position)
-        with one_pass(self._loader) as batches:
+        cuts = self._context.cuts
+        self._began_with = self._known_cuts()
+        dropping = dropping_pass(self._loader, position, cuts.at, self._checked.row_failed)
+        with dropping if cuts.exist else one_pass(self._loader) as batches:
             yield batches if self._replayer is None else self._following(batches, position)
 
     def _following(self, batches: Iterator[Batch], start: int) -> Iterator[Batch]:

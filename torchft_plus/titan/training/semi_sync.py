@@ -141,6 +141,7 @@ class Windows:
         register_rest(manager.state, self._port.model_parts)
         manager.state.register_values("titan", self._get, self._set)
         manager.add_reader(self._reader)
+        self._context.cuts.join()
 
     def _get(self) -> dict[str, Any]:
         return {"tokens": self._tokens}

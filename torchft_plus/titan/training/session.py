@@ -36,6 +36,7 @@ from torchft_plus.core.manager.job.saves.last_copy import LastCopy
 from torchft_plus.core.manager.job.saves.storage_errors import cause_of, is_unknown
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager, progress_of, restore_progress
+from torchft_plus.core.manager.record_encoding import with_skipped_spans
 from torchft_plus.core.manager.stepper import Stepper
 from torchft_plus.core.manager.training.outcome import Ended, Left
 from torchft_plus.core.process import standby
@@ -327,7 +328,9 @@ class Session:
         """Take only the position of the data from a checkpoint's ``train_state``. The run begins with its first step."""
         self._load_head(state_dict, state_dict["step"])
         assert self._saved is not None
-        self._saved = replace(self._saved, step=0, quorum_id=0, metrics={}, norms={})
+        # The steps are numbered from 1 again, so only the batches that the loaders have dropped still apply.
+        run_values = with_skipped_spans(self._saved.run_values, ())
+        self._saved = replace(self._saved, step=0, quorum_id=0, metrics={}, norms={}, run_values=run_values)
         self._saved_attributes = None
 
     def _load_head(self, state_dict: Mapping[str, Any], step: int) -> None:

@@ -254,6 +254,7 @@ class GradientSteps:
         job_of(manager).parts.add(self._losses)
         job_of(manager).parts.add(self._job_counts)
         self._join_data()
+        self._context.cuts.join()
         if self._options.budget == "tokens":
             step_tokens = self._groups_of_full_step * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
@@ -555,6 +556,8 @@ class GradientSteps:
         self._port.completed_steps = self._context.manager.current_step()
         self._port.tokens = self._state.tokens
         self._state.keep_accumulation()
+        if self.may_save():
+            self._context.cuts.step_ended()
         if self.counts and self._has_taken_late:
             self._report_unfollowed(
                 "the trainer's step has taken batches after its backward",

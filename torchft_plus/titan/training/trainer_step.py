@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 import torch
 
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.manager.job.bad_batches import BatchPlace, on_batch
 from torchft_plus.core.process.patching import replaced
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch
@@ -160,11 +161,19 @@ class TrainerStep:
         context = self._context
         if context.joined is not None and not context.losses:
             self._mode.weigh(divisor)
-        with context.computing():
+        with context.computing(), on_batch(self._own_place):
             loss = compute()
         context.losses.append(loss.detach().clone())
         if divisor is not None:
             self._mode.computed(loss, divisor)
+
+    def _own_place(self) -> BatchPlace | None:
+        """Return the first of this group's own batches in the step. One call may compute all of them."""
+        context = self._context
+        if context.joined is None:
+            return None
+        index = context.virtual_group.index
+        return context.place(index, context.all_positions.get(str(index), 0))
 
     def _commit(self) -> None:
         self._mode.compute_and_vote()

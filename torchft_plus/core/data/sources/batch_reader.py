@@ -10,8 +10,10 @@ from contextlib import contextmanager
 from torchft_plus.core.data.randomness.seeding import generators_kept, host_states, seed_all, seed_of
 from torchft_plus.core.data.sources.background_opener import BackgroundOpener
 from torchft_plus.core.data.sources.opening import Openings
+from torchft_plus.core.manager.job.bad_batches import BatchPlace, on_batch
 from torchft_plus.core.manager.job.run_record import CONSTANT_BATCH_SEED
 from torchft_plus.core.manager.job.services import job_of
+from torchft_plus.core.manager.job.skipped_data import SkippedData
 from torchft_plus.core.manager.manager import Manager
 
 
@@ -30,6 +32,9 @@ class BatchReader[B](ABC):
 
     prepares: bool = False
     """Whether opening can be told from reading. If so, implement ``prepare``, which is retried instead of ``load``."""
+
+    skips_by_position: bool = False
+    """Whether skipped data is passed over by advancing the positions. Otherwise the reader must drop it by itself."""
 
     @abstractmethod
     def load(self, virtual_group: int, position: int, micro_batches: int) -> list[B]:
@@ -74,6 +79,7 @@ class BatchFeed[B]:
         stride: how far one micro-batch advances the position of its virtual group.
         reading_seed_rank: ranks with the same number draw the same random numbers while they read.
         model_seed_rank: ranks with the same number draw the same random numbers in the forward.
+        virtual_rank: returns the rank of the stock job that this rank acts as for a virtual group.
     """
 
     def __init__(
@@ -83,7 +89,9 @@ class BatchFeed[B]:
         stride: int,
         reading_seed_rank: int,
         model_seed_rank: int,
+        virtual_rank: Callable[[int], int],
     ) -> None:
+        self._virtual_rank = virtual_rank
         self._manager = manager
         self._calls = job_of(manager).step.calls
         self._reader = reader
@@ -96,6 +104,8 @@ class BatchFeed[B]:
         )
         self._starts: Mapping[str, int] = {}
         """The committed positions when the running step began."""
+        self._skipped = 0
+        """How many micro-batches of each virtual group the running step passes over, before its own."""
         self._last_read: dict[int, tuple[int, int]] = {}
         """Where the last accumulation of each virtual group began and ended. It is the same on all ranks of the group."""
         self._forwards = 0
@@ -105,10 +115,17 @@ class BatchFeed[B]:
     def begin_step(self) -> None:
         """Make the committed positions those from which ``read`` reads."""
         self._starts = self._manager.positions
+        if self._reader.skips_by_position:  # Such a reader has one micro-batch in a step.
+            self._skipped = job_of(self._manager).parts.get(SkippedData).due
 
     def position(self, virtual_group: int, micro_batches: int = 0) -> int:
         """Return the position of ``virtual_group`` after that many of its micro-batches in the running step."""
-        return self._starts.get(str(virtual_group), 0) + micro_batches * self._stride
+        return self._starts.get(str(virtual_group), 0) + (self._skipped + micro_batches) * self._stride
+
+    def place(self, virtual_group: int, micro_batches: int = 0) -> BatchPlace:
+        """Like ``position``, for a message."""
+        position = self.position(virtual_group, micro_batches)
+        return BatchPlace(virtual_group, self._virtual_rank(virtual_group), position)
 
     # --- opening ---
 
@@ -172,7 +189,7 @@ class BatchFeed[B]:
         return self._load(virtual_group, start, micro_batches)
 
     def _load(self, virtual_group: int, start: int, micro_batches: int) -> list[B]:
-        with self._seeded(virtual_group, start):
+        with self._seeded(virtual_group, start), on_batch(lambda: self.place(virtual_group)):
             return self._reader.load(virtual_group, start, micro_batches)
 
     # --- random numbers ---

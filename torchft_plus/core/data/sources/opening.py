@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
+from torchft_plus.core.manager.job.batch_blame import BatchBlame
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.manager import Manager
 from torchft_plus.core.manager.settings import SettingsError
@@ -55,7 +56,7 @@ class Openings:
             except _MISTAKES:
                 raise
             except Exception as error:
-                if time.monotonic() - since_s >= self._patience_s():
+                if time.monotonic() - since_s >= self._patience_s() or self._has_peer_raised(error):
                     raise
                 failures += 1
                 self.report(error, failures)
@@ -68,6 +69,11 @@ class Openings:
         logger.warning("%s", text, exc_info=error if failures == 1 else None)
         if failures == 1 and self._manager is not None:
             self._manager.events.emit("warning", text=text[:1000])
+
+    def _has_peer_raised(self, error: Exception) -> bool:
+        """Return whether ``error`` seems to be that of a bad row, which has just ended the group that this one stands in for."""
+        manager = self._manager
+        return manager is not None and job_of(manager).parts.get(BatchBlame).has_peer_raised(error)
 
     def _patience_s(self) -> float:
         """Return how long to retry an opening.

@@ -35,6 +35,7 @@ CHECK_EVERY = 16
 """Batches between two checks. A check in every step would add to each control block for each rank of the run."""
 _BYTES_FOR_A_BATCH = 1024
 _MOST_BETWEEN_STATES = 128
+_BATCHES_AFTER_FAILURE = 256
 _EARLY_CHECKS = (1, 2, 4, 8)
 _CHECK = " (check)"
 _END = object()
@@ -136,6 +137,7 @@ class CheckedReader:
         """The sum of the fingerprints of those batches."""
         self._keep_from = 0
         """A seek records no checks and, within an epoch, no loader states before this position."""
+        self._no_states_before = 0
         self._reference = self._epoch_start = _BEGINNING
         self._first: int | None = None
         """Fingerprint of the very first batch."""
@@ -170,6 +172,18 @@ class CheckedReader:
         """End the running pass. Workers that the loader keeps between passes are left to its owner."""
         close_reader(self._batches)
         self._batches = None
+
+    def forget(self) -> None:
+        """End the running pass, and forget all that was read or loaded, because the next pass gives other batches."""
+        self.close()
+        self._reference = self._epoch_start = _BEGINNING
+        self._first = None
+        self._places = []
+        self._checks = {}
+
+    def row_failed(self, position: int) -> None:
+        """Note no state for a while. A loader may restore one by reading its buffered rows again, and so fail again."""
+        self._no_states_before = position + _BATCHES_AFTER_FAILURE
 
     # --- saving ---
 
@@ -488,7 +502,8 @@ class CheckedReader:
         while True:
             position = self.position
             starts_epoch = position == began and not mid_epoch
-            due = position > began and position % self._note_every == 0 and position >= self._keep_from
+            is_kept = position >= max(self._keep_from, self._no_states_before)
+            due = position > began and position % self._note_every == 0 and is_kept
             state = self._loader_state() if due or (starts_epoch and self._renew is None) else None
             batch = next(iterator, _END)
             # A state from the end of an epoch is dropped, because loaders differ in what loading it means.

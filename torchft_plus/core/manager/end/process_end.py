@@ -32,6 +32,7 @@ from lighthouse.common.deadlines import LOG_CLOSE_S
 from lighthouse.common.event_schema import Cause
 from lighthouse.common.formats import FormatError
 from lighthouse.common.io_queue import flush_all
+from torchft_plus.core.manager.job.bad_batches import is_blamed_on_data
 from torchft_plus.core.manager.job.resuming.loading import CheckpointMismatch
 from torchft_plus.core.manager.job.saves.storage_errors import StorageUnavailable
 from torchft_plus.core.manager.settings import SettingsError
@@ -131,6 +132,8 @@ def status_after(error: BaseException) -> int:
     """Return the status with which a rank exits after the unhandled ``error``."""
     if isinstance(error, StorageUnavailable):
         return exit_status.TRY_AGAIN
+    if is_blamed_on_data(error):
+        return exit_status.BAD_DATA
     return exit_status.REFUSED if is_refusal(error) else EXIT_EXCEPTION
 
 

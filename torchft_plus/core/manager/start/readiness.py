@@ -12,6 +12,7 @@ from torchft_plus.core.manager.control.leader import LeaderControlThread
 from torchft_plus.core.manager.job import single_use
 from torchft_plus.core.manager.job.peers.group_index import refuse_split_if_alone
 from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.skipped_data import SkippedData
 from torchft_plus.core.manager.protocol.microbatches import common_policy
 from torchft_plus.core.manager.runtime import Runtime
 from torchft_plus.core.manager.start import fixed_settings, identity, same_program
@@ -41,6 +42,7 @@ def report_ready(job: JobServices, runtime: Runtime) -> None:
     refuse_split_if_alone(scaling.widest_untracked_split(), runtime.settings.replica_id)
     _refuse_unregistered(job)
     prepare_reductions(job.status.attached, runtime.settings.on_spike)
+    job.parts.get(SkippedData).adopt()
     runtime.readers.seek_now()
     runtime.prepare_recoveries(job.status.windowed)
     note_training_thread()

@@ -1,7 +1,8 @@
 """Saves the last commit when a fault of the program may destroy its only copy (rule E11).
 
 That is so when the last holder of the state raises, before the holders take over the work in which a peer has raised, and
-before the step in which this group has failed earlier. A group that leaves on request saves in ``Leaving`` instead.
+before the step in which this group has failed earlier. It also saves before a group repeats a batch on which a peer has
+raised, because a second failure ends the run. A group that leaves on request saves in ``Leaving`` instead.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, closing, nullcontext
 
 from torch.optim.lr_scheduler import LRScheduler
@@ -18,6 +19,8 @@ from lighthouse.common.event_schema import Refusal
 from lighthouse.common.wire import MAX_TEXT_CHARS
 from lighthouse.core.barrier_service import RAISED, WHO_HAS_RAISED, Answer, BarrierAction
 from torchft_plus.core.config.options import FAULT_STEP_VARIABLE
+from torchft_plus.core.manager.job.bad_batches import BatchFailure, failures_in
+from torchft_plus.core.manager.job.batch_blame import BatchBlame
 from torchft_plus.core.manager.job.folders import lost_claims
 from torchft_plus.core.manager.job.observers import Stage, StepObserver
 from torchft_plus.core.manager.job.peers.barrier_client import BarrierClient
@@ -45,6 +48,11 @@ def has_other_holder(live_others: int, members: int, contributors: int) -> bool:
     return live_others > members - contributors
 
 
+def _lines_in(answer: Answer) -> list[str]:
+    """Return the failures on batches that the barrier service knows of, the earliest first."""
+    return [str(line) for _, line in sorted(answer.results.items())]
+
+
 class LastCopy(StepObserver):
     """Decides on one rank when the state is at risk. The front ends write it, in ``StepObserver.save_at_risk``.
 
@@ -60,6 +68,8 @@ class LastCopy(StepObserver):
         self._fault_step = int(os.environ.get(FAULT_STEP_VARIABLE) or 0)
         """The last commit before an earlier process of this group has crashed or hung, or 0."""
         self._has_raised = False
+        self._blame = BatchBlame(job)
+        job.parts.add(self._blame)
         self.lost_claim = ""
         """Why the process must exit with status 2 although it may finish its steps, or an empty string."""
         lost_claims.stop_with(job.settings, self._stop)
@@ -81,21 +91,24 @@ class LastCopy(StepObserver):
         if self._job.writer.is_writer_group and self._can_save():
             self._save(f"this group has failed after step {self._fault_step} before", within_step=False)
 
-    def before_taking_over(self) -> None:
+    def before_taking_over(self, top_up: Collection[int]) -> None:
         """Call on all ranks before a top-up. Only work in which a peer has raised is a risk, so a kill costs no save."""
         job = self._job
         quorum = job.status.quorum
-        if quorum is None or not self._can_save():
-            return
-        if not may_end_all_holders(self._runtime.loop.core.batch.shards, quorum.contributors):
+        if quorum is None:
             return
 
-        def has_peer_raised() -> bool:
-            answer = self._ask(WHO_HAS_RAISED)
-            return answer is not None and answer.verdict is BarrierAction.FAILED
+        def who_has_raised() -> tuple[bool, list[str]]:
+            answer = self._ask(WHO_HAS_RAISED) or Answer(BarrierAction.CONTINUE)
+            return answer.verdict is BarrierAction.FAILED, _lines_in(answer)
 
-        is_first_holder = quorum.replica_rank == 0
-        if is_first_holder and job.group.from_leader(has_peer_raised):
+        has_peer_raised, lines = job.group.from_leader(who_has_raised)
+        failures = self._blame.of_peers = failures_in(lines)
+        if may_end_all_holders(self._runtime.loop.core.batch.shards, quorum.contributors):
+            saves = has_peer_raised and quorum.replica_rank == 0
+        else:
+            saves = bool(failures) and failures[0].held in top_up
+        if saves and self._can_save():
             self._save("this group takes over the work in which another one has failed", within_step=True)
 
     def raised(
@@ -113,19 +126,31 @@ class LastCopy(StepObserver):
         self._has_raised = True
         if isinstance(error, ManagerError) or is_collective_error(error):
             return
-        self.ends(f"it ends with {cause_of(error)}", has_whole_update, view)
+        job = self._job
+        failure = self._blame.failure_of(error) if self._is_training() else None
+        answer = self.ends(f"it ends with {cause_of(error)}", has_whole_update, view, failure)
+        if failure is not None and answer is not None:
+            is_saved = job.writer.step_on_disk >= job.status.head.step or not self._can_save()
+            self._blame.judge(error, failure, failures_in(_lines_in(answer)), bool(answer.awaited), is_saved)
 
-    def ends(self, reason: str, has_whole_update: bool | None = None, view: View = nullcontext) -> None:
-        """Like ``raised``, for a rank that ends itself for ``reason``."""
+    def ends(
+        self,
+        reason: str,
+        has_whole_update: bool | None = None,
+        view: View = nullcontext,
+        failure: BatchFailure | None = None,
+    ) -> Answer | None:
+        """Like ``raised``, for a rank that ends itself for ``reason``. Return the barrier service's answer, if any."""
         job = self._job
         status = job.status
-        if not status.started or status.has_left or status.has_ended or not self._savers():
-            return
+        if not self._is_training() or not (failure or self._savers()):
+            return None
+        answer = None
         try:
-            answer = self._ask(RAISED)
+            answer = self._ask(RAISED, failure)
             is_on_disk = job.writer.step_on_disk >= status.head.step
             if is_on_disk or not self._can_save() or self._is_relieved(answer):
-                return
+                return answer
             is_whole = status.is_in_step or self._is_between_steps(has_whole_update)
             own = [
                 is_whole,
@@ -140,6 +165,11 @@ class LastCopy(StepObserver):
                     self._save(f"no other group holds the state, and {reason}", within_step)
         except Exception as error:  # noqa: BLE001 - the first error is the one that ends the process
             logger.error("step %d is not saved: %s", status.head.step, cause_of(error))
+        return answer
+
+    def _is_training(self) -> bool:
+        status = self._job.status
+        return status.started and not (status.has_left or status.has_ended)
 
     def _savers(self) -> list[StepObserver]:
         return [observer for observer in self._job.parts.observers if observer.has_place_to_save()]
@@ -153,10 +183,12 @@ class LastCopy(StepObserver):
             is_in_sync and job.writer.role.committed and job.writer.role.holds_state and bool(self._savers())
         )
 
-    def _ask(self, question: str) -> Answer | None:
+    def _ask(self, question: str, failure: BatchFailure | None = None) -> Answer | None:
         """Ask on a stream of its own, because the group's belongs to rank 0."""
+        reached = frozenset([] if failure is None else [failure.as_mark()])
+        head = self._job.status.head
         with closing(BarrierClient(self._job.settings)) as link:
-            return link.ask(deadlines.WRITERS_REPORT_S, head=self._job.status.head, waits_for=question)
+            return link.ask(deadlines.WRITERS_REPORT_S, head=head, waits_for=question, reached=reached)
 
     def _is_relieved(self, answer: Answer | None) -> bool:
         last = self._job.status.last_outcome
