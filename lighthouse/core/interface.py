@@ -98,6 +98,22 @@ class FinishedRun:
 
 
 @dataclass(frozen=True, slots=True)
+class Offender:
+    """The evidence against a group that has broken quorums (rule L19)."""
+
+    replica_id: str
+    machines: str
+    """A digest of the names of the machines on which it did so."""
+    broken_quorums: int = 0
+    partners: tuple[str, ...] = ()
+    """The first few groups with which its link tests have failed."""
+    is_proven: bool = False
+    is_on_probation: bool = False
+    probation_ms: int = 0
+    """For how long it must pass every test in its present or next probation; 0 until it has had one."""
+
+
+@dataclass(frozen=True, slots=True)
 class Record:
     """The state that is stored across restarts of the Lighthouse (rule L1)."""
 
@@ -109,6 +125,7 @@ class Record:
     """Members of ``q_last`` that will never act again, and why."""
     finished: FinishedRun | None = None
     """The last run that has finished."""
+    offenders: tuple[Offender, ...] = ()
 
 
 # --- events ---------------------------------------------------------------------------------------------------

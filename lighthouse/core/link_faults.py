@@ -1,13 +1,13 @@
-"""Decides when failed quorums call for a search, and when the run gives up (rules L17, L18)."""
+"""Decides when failed quorums call for a search, and when the run gives up (rules L17 to L19)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from lighthouse.common.deadlines import LINK_TEST_FLOOR_S
 from lighthouse.common.messages import Fault, GiveUp, Head, Process
 from lighthouse.core.decision_log import DecisionLog
+from lighthouse.core.flapping import Flapping
 from lighthouse.core.forming import Plan, Wait, count_groups
 from lighthouse.core.link_search import Finding
 from lighthouse.core.link_tests import LinkTests
@@ -28,6 +28,7 @@ class _Failure:
     """The faults that members have reported in the last quorum."""
 
     reason: str
+    first_reporter: str
     is_late: bool
     """The quorum had been sound for a long time, as in a DiLoCo window."""
     reporters: set[Process] = field(default_factory=set[Process])
@@ -58,6 +59,8 @@ class _Standstill:
     may_be_slow: bool = False
     # The members that reported the last failure. They lose a tie in the search.
     doubted: frozenset[Process] = frozenset()
+    # The group that reported the first failure. Empty after a further failure.
+    first_reporter: str = ""
 
     def count_failure(self, now_ms: int) -> None:
         self.failures += 1
@@ -77,10 +80,13 @@ def least_groups(roster: Roster, peers: Iterable[Peer]) -> int:
 class LinkFaults:
     """Reviews each planned quorum. Its memory does not survive a restart of the Lighthouse, which then searches again."""
 
-    def __init__(self, roster: Roster, tests: LinkTests, suspects: Suspects, decisions: DecisionLog) -> None:
+    def __init__(
+        self, roster: Roster, tests: LinkTests, suspects: Suspects, flapping: Flapping, decisions: DecisionLog
+    ) -> None:
         self._roster = roster
         self._tests = tests
         self._suspects = suspects
+        self._flapping = flapping
         self._decisions = decisions
         self._formed_ms = roster.timer.now_ms
         # The faults of the last quorum that have not been counted yet. ``_count_failure`` takes them.
@@ -109,7 +115,9 @@ class LinkFaults:
         if self._is_reviewed:
             return
         if self._failure is None:
-            self._failure = _Failure(f"{reporter.replica_id} reported: {fault.reason}", self._has_lasted())
+            self._failure = _Failure(
+                f"{reporter.replica_id} reported: {fault.reason}", reporter.replica_id, self._has_lasted()
+            )
         if fault.in_communicator:
             self._failure.reporters.add(reporter.process)
             self._failure.may_be_slow &= fault.may_be_slow
@@ -118,6 +126,7 @@ class LinkFaults:
         """Return the plan without the groups that fail their link tests, or what to wait for."""
         if any(peer.link_tests is None for peer in plan.members):
             self._end_search()
+            self._flapping.drop_accusation()
             return plan
         if self._is_ending(plan):
             return Wait("for the groups to save and leave")
@@ -126,14 +135,16 @@ class LinkFaults:
         self._count_failure(plan)
         if self._search is None and self._gives_up(plan):
             return Wait("for the groups to save and leave")
-        if self._search is None and not self._needs_search(plan):
-            return plan
-        return self._advance_search(plan)
+        needs_search = self._search is not None or self._needs_search(plan)
+        result = self._advance_search(plan) if needs_search else plan
+        return result if isinstance(result, Wait) else self._flapping.apply(result, self._least(plan))
 
     # --- rule L17 ---
 
     def _count_failure(self, plan: Plan) -> None:
         """Count the last quorum as failed if it had a fault that no missing member explains."""
+        if not self._is_reviewed:
+            self._flapping.note_dropouts()
         failure = self._failure
         was_sound = not self._is_reviewed and self._has_lasted()
         if failure is not None:
@@ -145,6 +156,7 @@ class LinkFaults:
         if failure is None or not self._has_all_members(plan):
             return
         standstill = self._standstill_at(plan)
+        standstill.first_reporter = "" if standstill.failures else failure.first_reporter
         standstill.count_failure(self._roster.timer.now_ms)
         standstill.reason = failure.reason
         standstill.may_be_slow = failure.may_be_slow
@@ -192,7 +204,7 @@ class LinkFaults:
             return plan
         if finding is None:
             return self._wait_for_links(plan)
-        self._conclude(self._search, finding)
+        self._conclude(self._search, finding, standstill)
         self._end_search()
         standstill.owes_search = False
         return self._without_suspects(plan, standstill)
@@ -226,22 +238,20 @@ class LinkFaults:
 
     def _begin_search(self, plan: Plan, standstill: _Standstill) -> SearchRun:
         self._suspects.cancel_retests()
+        self._flapping.cancel_tests()
         attempt = standstill.searches
         if attempt == 0 and self._has_suspect(plan):
             attempt = 1  # An earlier search has found that suspect.
         standstill.searches += 1
-        least_wait_ms = max(
-            self._roster.config.timeouts.heartbeat_timeout_ms, round(1000 * LINK_TEST_FLOOR_S)
-        )
         self._decisions.log(f"testing the links between {len(plan.members)} groups")
-        return SearchRun(self._tests, plan.members, plan.holders, standstill.doubted, attempt, least_wait_ms)
+        return SearchRun(self._tests, plan.members, plan.holders, standstill.doubted, attempt)
 
     def _end_search(self) -> None:
         if self._search is not None:
             self._search.close()
             self._search = None
 
-    def _conclude(self, run: SearchRun, finding: Finding) -> None:
+    def _conclude(self, run: SearchRun, finding: Finding, standstill: _Standstill) -> None:
         """Report the result of a search, clear the groups that it has kept, and make the others suspects."""
         peers = run.peers
         for index in finding.kept:
@@ -260,6 +270,11 @@ class LinkFaults:
             self._decisions.announce(text)
         else:
             self._decisions.log(text)
+        has_broken = standstill.owes_search and not standstill.may_be_slow
+        if has_broken and not finding.left_out:
+            self._flapping.note_break(peers, standstill.first_reporter)
+        # If most groups fail, the network is down, and that is no evidence against any of them.
+        is_their_fault = has_broken and len(finding.left_out) <= len(finding.kept)
         failed = run.failed_tests()
         found = []
         for index, evidence in sorted(finding.left_out.items()):
@@ -269,6 +284,8 @@ class LinkFaults:
                 continue
             partners = tuple(peers[partner].replica_id for partner in evidence.partners)
             suspect = Suspect(peer.process, partners, evidence.is_proven, evidence.fails_only_with_all)
+            if is_their_fault:
+                self._flapping.note_culprit(peer, suspect)
             found.append((peer, suspect, failed[peer]))
         self._suspects.add(found)
 

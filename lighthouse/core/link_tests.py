@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from random import Random
 
+from lighthouse.common.deadlines import LINK_TEST_FLOOR_S, SLOWEST_GROUP
 from lighthouse.common.messages import EndLinkTest, LinkTest, LinkTested, Member
 from lighthouse.core.ids import QuorumIds, link_test_id
 from lighthouse.core.peer import Peer
@@ -34,6 +36,11 @@ class Experiment:
         """True until the test has passed, has failed or was ended."""
         return self.ended_ms is None
 
+    @property
+    def took_ms(self) -> int:
+        """The duration of a test that has ended."""
+        return 0 if self.ended_ms is None else self.ended_ms - self.began_ms
+
 
 class LinkTests:
     """The link tests of one job."""
@@ -43,6 +50,25 @@ class LinkTests:
         self._ids = ids
         self._count = 0
         self._by_id: dict[int, Experiment] = {}
+        self._random = Random(0)
+
+    @property
+    def least_wait_ms(self) -> int:
+        """No test is ended earlier, however fast the others have passed."""
+        return max(self._roster.config.timeouts.heartbeat_timeout_ms, round(1000 * LINK_TEST_FLOOR_S))
+
+    def limit_after(self, slowest_pass_ms: int | None) -> int | None:
+        """Return the limit for ``follow``, given how long similar tests took to pass. None if none has passed."""
+        return None if slowest_pass_ms is None else max(self.least_wait_ms, SLOWEST_GROUP * slowest_pass_ms)
+
+    def pause_ms(self, took_ms: int) -> int:
+        """Return the time between repeated tests beside a quorum. It varies, so that no periodic fault slips through."""
+        heartbeat_ms = self._roster.config.timeouts.heartbeat_timeout_ms
+        return self._random.randint(1, heartbeat_ms) + SLOWEST_GROUP * took_ms
+
+    def busy(self) -> set[Peer]:
+        """Return the groups that are in a running test."""
+        return {peer for test in self._by_id.values() if test.is_running for peer in test.peers}
 
     def start(self, peers: Sequence[Peer], build_factor: int) -> Experiment:
         """Begin a test. None of ``peers`` may be in another running one."""

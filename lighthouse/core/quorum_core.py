@@ -1,4 +1,4 @@
-"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L18, R1-R4).
+"""The quorum core of one job: a pure state machine from events and time to effects (rules L1-L19, R1-R4).
 
 ``note`` records an event, and ``tick`` applies the rules to the resulting state (``_apply_rules``). A change of
 membership has three stages: ``_open_round`` revokes the last quorum, ``_form`` plans the next one once the members have
@@ -36,6 +36,7 @@ from lighthouse.core.clock import NEVER_MS, Timer
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.failure_detector import FailureDetector
 from lighthouse.core.finishing_groups import FinishingGroups
+from lighthouse.core.flapping import Flapping
 from lighthouse.core.forming import Plan, View, Wait
 from lighthouse.core.ids import QuorumIds, quorum_number
 from lighthouse.core.interface import (
@@ -57,6 +58,7 @@ from lighthouse.core.interface import (
 )
 from lighthouse.core.link_faults import LinkFaults, least_groups
 from lighthouse.core.link_tests import LinkTests
+from lighthouse.core.offenders import Offenders
 from lighthouse.core.pause_grace import PauseGrace
 from lighthouse.core.peer import NOWHERE, Liveness, Peer, Pending
 from lighthouse.core.preparation import Preparation
@@ -96,8 +98,14 @@ class QuorumCore:
         self._admission = Admission(self._roster, self._detector, self._runs)
         self._blame = Blame(config.timeouts.heartbeat_timeout_ms)
         self._link_tests = LinkTests(self._roster, self._ids)
-        self._suspects = Suspects(self._roster, self._blame, self._link_tests, self._decisions)
-        self._link_faults = LinkFaults(self._roster, self._link_tests, self._suspects, self._decisions)
+        self._offenders = Offenders(self._roster)
+        self._suspects = Suspects(
+            self._roster, self._blame, self._link_tests, self._offenders, self._decisions
+        )
+        self._flapping = Flapping(self._roster, self._link_tests, self._suspects, self._offenders)
+        self._link_faults = LinkFaults(
+            self._roster, self._link_tests, self._suspects, self._flapping, self._decisions
+        )
         self._preparation = Preparation(self._roster, self._suspects)
         self._pause_grace = PauseGrace(self._roster)
         self._finishing_groups = FinishingGroups(config.timeouts)
@@ -135,6 +143,7 @@ class QuorumCore:
         if record.ended:
             self._roster.gone.update((member.process, LEFT) for member in q_last.members)
         self._roster.expect(q_last)
+        self._suspects.restore(record.offenders)
         self._ids.highest = q_last.id
         self._decisions.log(f"restored quorum {quorum_number(q_last.id)} from the store")
 
@@ -510,12 +519,16 @@ class QuorumCore:
         self._release_leavers(staying=roster.ranks)
         readmission.probe_links(roster, self._blame)
         self._link_faults.repeat_order()
+        if self._runs.starts_anew or roster.run_has_ended():
+            self._offenders.end_probations()  # The hosts may be repaired before the next run.
         self._suspects.conclude_retests()
+        self._flapping.follow_tests()
         self._open_round()
         if self._round is not None:
             self._form(self._round)
         if self._round is None:  # None was needed, or ``_form`` has just finished it.
             self._suspects.start_retests()
+            self._flapping.start_tests()
         rounds.inform(roster, self._round)
 
     def _release_leavers(self, staying: Container[Process]) -> None:
@@ -529,7 +542,7 @@ class QuorumCore:
     def _open_round(self) -> None:
         """Open a round, or make the open one urgent, if the membership has to change (rule L2)."""
         roster = self._roster
-        urgent = rounds.missing_member(roster) or self._fault
+        urgent = rounds.missing_member(roster) or self._fault or self._flapping.wanted_change
         if self._round is None:
             # A fence is urgent only outside a round. Within one, members were asked to fence at the step boundary.
             urgent = urgent or rounds.fenced_member(roster)
@@ -563,7 +576,7 @@ class QuorumCore:
         )
 
     def _form(self, round_: QuorumRound) -> None:
-        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, L17, L18, R3)."""
+        """Form the next quorum, or record what it waits for (rules L4, L5, L8, L12, L13, L15, L17 to L19, R3)."""
         if self._runs.waiting and not any(peer.leaving for peer in self._roster.members()):
             round_.awaited = set()
             self._decisions.wait(self._runs.waiting)
@@ -769,7 +782,8 @@ class QuorumCore:
         """Append a write of the job's record to the effects. All later effects wait for it (rule L1)."""
         roster = self._roster
         gone = tuple((process, roster.gone[process]) for process in roster.ranks if process in roster.gone)
-        record = Record(self.epoch, self.q_last, roster.run_has_ended(), gone, self._runs.finished)
+        ended = roster.run_has_ended()
+        record = Record(self.epoch, self.q_last, ended, gone, self._runs.finished, self._offenders.save())
         self._stored_finished = record.finished
         self._roster.effects.append(Store(self.stored_epoch, record))
         self.stored_epoch = self.epoch

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from lighthouse.common.deadlines import SLOWEST_GROUP
 from lighthouse.common.messages import Process
 from lighthouse.core.link_search import Finding, Groups, Results, search
 from lighthouse.core.link_tests import MOST_BUILD_FACTOR, Experiment, LinkTests
@@ -21,7 +20,6 @@ class SearchRun:
         holders: Those that hold the state.
         doubted: See ``search``.
         attempt: The number of earlier searches for this failure. Later ones are thorough, and end no slow test early.
-        least_wait_ms: The first search gives each test at least this long.
     """
 
     def __init__(
@@ -31,13 +29,11 @@ class SearchRun:
         holders: Collection[Process],
         doubted: Collection[Process],
         attempt: int,
-        least_wait_ms: int,
     ) -> None:
         self.peers = tuple(peers)
         self.rounds = 0
         self._tests = tests
         self._is_first = attempt == 0
-        self._least_wait_ms = least_wait_ms
         self._new_search = partial(
             search, len(peers), self._indices(holders), self._indices(doubted), not self._is_first, attempt
         )
@@ -84,8 +80,8 @@ class SearchRun:
         earlier = [test for test in self._all if test not in self._round.values()]
         if self._slowest_pass_ms is None or any(test.has_passed for test in earlier):
             return False
-        spans_ms = [test.ended_ms - test.began_ms for test in earlier if test.ended_ms is not None]
-        return bool(spans_ms) and self._slowest_pass_ms > max(self._least_wait_ms, min(spans_ms))
+        spans_ms = [test.took_ms for test in earlier if not test.is_running]
+        return bool(spans_ms) and self._slowest_pass_ms > max(self._tests.least_wait_ms, min(spans_ms))
 
     def _start(self, groups: Groups) -> Experiment:
         # A larger set takes longer to build, and no other test shows how much longer.
@@ -94,11 +90,9 @@ class SearchRun:
 
     def _follow_round(self) -> None:
         for test in self._round.values():
-            if test.has_passed and test.ended_ms is not None:
-                self._slowest_pass_ms = max(self._slowest_pass_ms or 0, test.ended_ms - test.began_ms)
-        limit_ms = None
-        if self._is_first and self._slowest_pass_ms is not None:
-            limit_ms = max(self._least_wait_ms, SLOWEST_GROUP * self._slowest_pass_ms)
+            if test.has_passed:
+                self._slowest_pass_ms = max(self._slowest_pass_ms or 0, test.took_ms)
+        limit_ms = self._tests.limit_after(self._slowest_pass_ms) if self._is_first else None
         for test in self._round.values():
             self._tests.follow(test, limit_ms)
 

@@ -1,6 +1,7 @@
 """The groups that have failed their link tests. Each is tested again beside the running quorum until it passes (rule L17).
 
 A retest involves one member, unless only a larger set has shown the fault. It ends no quorum and stops no step.
+A suspect on probation must pass every retest for some time (rule L19).
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from dataclasses import dataclass
 from lighthouse.common.messages import Announce, Process
 from lighthouse.core.blame import MAX_DELAY_MS, Blame
 from lighthouse.core.decision_log import DecisionLog
+from lighthouse.core.interface import Offender
 from lighthouse.core.link_tests import MOST_BUILD_FACTOR, Experiment, LinkTests
+from lighthouse.core.offenders import Offenders
 from lighthouse.core.peer import Peer
 from lighthouse.core.roster import Roster
 
@@ -26,7 +29,9 @@ class Suspect:
     partners: tuple[str, ...]
     """See ``link_search.Evidence``, like the next two fields."""
     is_proven: bool
-    fails_only_with_all: bool
+    fails_only_with_all: bool = False
+    finding: str = ""
+    """What speaks against it, if that is not the result of a search."""
     ranks: tuple[int, ...] = ()
     """The group ranks on which its tests have failed."""
     error: str = ""
@@ -36,15 +41,21 @@ class Suspect:
     retest: Experiment | None = None
     reason: str = ""
     """The evidence, for people."""
+    passing_since_ms: int | None = None
+    """Since when it has passed every retest of its probation, on ``session``."""
+    session: int = -1
 
 
 class Suspects:
     """Keeps suspects out of quorums, in addition to the groups that ``blame`` has evicted."""
 
-    def __init__(self, roster: Roster, blame: Blame, tests: LinkTests, decisions: DecisionLog) -> None:
+    def __init__(
+        self, roster: Roster, blame: Blame, tests: LinkTests, offenders: Offenders, decisions: DecisionLog
+    ) -> None:
         self._roster = roster
         self._blame = blame
         self._tests = tests
+        self._offenders = offenders
         self._decisions = decisions
         self._suspects: dict[str, Suspect] = {}
         self._delays: dict[str, tuple[int, int]] = {}
@@ -65,6 +76,16 @@ class Suspects:
         present = (one for name, one in self._suspects.items() if name in self._roster.peers)
         return [one.reason for one in sorted(present, key=lambda one: not one.is_proven)]
 
+    def restore(self, offenders: Sequence[Offender]) -> None:
+        """Take the stored offenders. Those on probation are suspects again."""
+        self._offenders.restore(offenders)
+        for one in offenders:
+            if one.is_on_probation:
+                finding = "was on probation before the Lighthouse restarted"
+                suspect = Suspect(Process(one.replica_id, ""), one.partners, one.is_proven, finding=finding)
+                suspect.reason = _reason(suspect, ())
+                self._suspects[one.replica_id] = suspect
+
     def add(self, found: Sequence[tuple[Peer, Suspect, Sequence[Experiment]]]) -> None:
         """Record the groups that a search has left out, each with the tests that it has failed."""
         for peer, suspect, _ in found:
@@ -76,9 +97,10 @@ class Suspects:
         for peer, suspect, failed in found:
             self._note_failure(peer, suspect, failed, has_holder)
 
-    def clear(self, peer: Peer) -> None:
-        """Let a group join again, if it is a suspect."""
+    def clear(self, peer: Peer, has_served: bool = False) -> None:
+        """Let a group join again, if it is a suspect. ``has_served`` means that it has completed a probation."""
         if self._suspects.pop(peer.replica_id, None) is not None:
+            self._offenders.readmit(peer.replica_id, has_served)
             fields = {"replica_id": peer.replica_id, "incarnation": peer.process.incarnation}
             self._decisions.log(
                 f"{peer.replica_id} is no longer a suspect, and may rejoin", "cleared", fields
@@ -89,6 +111,7 @@ class Suspects:
         self.cancel_retests()
         self._suspects.clear()
         self._delays.clear()
+        self._offenders.end_probations()
 
     def cancel_retests(self) -> None:
         """End the running retests without a result."""
@@ -110,7 +133,7 @@ class Suspects:
         """Begin the retests that are due. Call only while a quorum is in force."""
         if not self._suspects:
             return
-        busy = {peer for one in self._suspects.values() if one.retest for peer in one.retest.peers}
+        busy = self._tests.busy()
         members = {
             peer.replica_id: peer
             for peer in self._roster.members()
@@ -131,7 +154,10 @@ class Suspects:
             suspect.process = peer.process
             suspect.failures = 0
             suspect.retest_ms = 0
+            suspect.passing_since_ms = None
             self._delays.pop(peer.replica_id, None)
+            if self._probation_ms(peer):  # Its launcher must know why it does not train.
+                self._report(peer, suspect, self._others_hold_state())
         wants_to_join = peer.request is not None and not (peer.leaving or peer.is_absent)
         return wants_to_join and self._roster.timer.poll(suspect.retest_ms)
 
@@ -144,22 +170,53 @@ class Suspects:
         suspect.retest = None
         peer = test.peers[-1]  # ``start_retests`` puts the suspect last.
         if test.has_passed:
-            self.clear(peer)
+            self._note_pass(peer, suspect, test)
         elif are_all_present:  # Otherwise a death may explain the failure.
             self._note_failure(peer, suspect, [test], self._others_hold_state())
+
+    def _probation_ms(self, peer: Peer) -> int:
+        """Return for how long ``peer`` must pass every test, or 0 if one pass is enough."""
+        offender = self._offenders.of(peer)
+        return offender.probation_ms if offender is not None and offender.is_on_probation else 0
+
+    def _note_pass(self, peer: Peer, suspect: Suspect, test: Experiment) -> None:
+        now_ms = self._roster.timer.now_ms
+        probation_ms = self._probation_ms(peer)
+        # A new session means that its connection to the Lighthouse was down.
+        if suspect.passing_since_ms is None or suspect.session != peer.session:
+            suspect.passing_since_ms = now_ms
+            suspect.session = peer.session
+        if now_ms - suspect.passing_since_ms >= probation_ms:
+            self.clear(peer, has_served=probation_ms > 0)
+        else:
+            suspect.failures = 0
+            suspect.retest_ms = now_ms + self._tests.pause_ms(test.took_ms)
 
     def _note_failure(
         self, peer: Peer, suspect: Suspect, failed: Sequence[Experiment], others_hold_state: bool
     ) -> None:
         suspect.failures += 1
+        suspect.passing_since_ms = None
         suspect.retest_ms = self._next_retest_ms(peer.replica_id)
         if answers := [test.failure for test in failed if test.failure is not None]:
             suspect.ranks = tuple(sorted({rank for answer in answers for rank in answer.ranks}))
             suspect.error = answers[0].failure
+        self._report(peer, suspect, others_hold_state)
+
+    def _report(self, peer: Peer, suspect: Suspect, others_hold_state: bool) -> None:
         hosts = _hosts(peer, suspect.ranks)
         reason = _reason(suspect, hosts)
+        offender = self._offenders.of(peer)
+        broken_quorums = 0 if offender is None else offender.broken_quorums
+        advice = ". It stays out until it passes a link test"
+        if probation_ms := self._probation_ms(peer):
+            reason += (
+                f". After {broken_quorums} broken quorums, it must pass every link test for"
+                f" {probation_ms / 1000:g} s, unless the run needs it"
+            )
+            advice = ""
         if reason != suspect.reason and peer.connected:
-            self._roster.send(peer, Announce(f"{reason}. It stays out until it passes a link test"))
+            self._roster.send(peer, Announce(reason + advice))
         suspect.reason = reason
         fields = {
             "replica_id": peer.replica_id,
@@ -168,6 +225,7 @@ class Suspects:
             "hosts": hosts,
             "partners": list(suspect.partners[:_MOST_NAMES]),
             "failures": suspect.failures,
+            "broken_quorums": broken_quorums,
             "proven": suspect.is_proven,
             "alone": not any(
                 name != peer.replica_id and name in self._roster.peers for name in self._suspects
@@ -219,7 +277,9 @@ def _reason(suspect: Suspect, hosts: Sequence[str]) -> str:
         places.insert(0, f"{noun} {', '.join(map(str, suspect.ranks))}")
     subject = suspect.process.replica_id + (f" ({' '.join(places)})" if places else "")
     partners = first_names(suspect.partners)
-    if not suspect.partners:
+    if suspect.finding:
+        finding = suspect.finding
+    elif not suspect.partners:
         finding = "has passed link tests only with groups that are left out"
     elif suspect.is_proven:
         finding = f"has failed its link tests with {partners}, while those that continue pass theirs"

@@ -188,12 +188,13 @@ def test_an_outage_that_passes_costs_no_group():
     assert len(driver.quorums) == 2 and driver.members == ALL and not events(driver, "gave_up")
 
 
-def keep_failing(driver, gap_ms, commits=False):
-    for _ in range(12):
+def keep_failing(driver, gap_ms, commits=False, reporters="b"):
+    for number in range(12):
         if not events(driver, "gave_up"):
             driver.wait(gap_ms, ALL)
             step = driver.quorum.base.step + 1
-            driver.up("b", Fault(driver.quorum.id, None, "network error", in_communicator=True))
+            reporter = reporters[number % len(reporters)]
+            driver.up(reporter, Fault(driver.quorum.id, None, "network error", in_communicator=True))
             fail(driver, head=Head(step, driver.quorum.id) if commits else None)
             while driver.waiting.startswith("to retry"):
                 driver.wait(5_000, ALL)
@@ -211,7 +212,7 @@ def test_failures_that_no_test_reproduces_evict_nobody_and_end_the_run():
 @pytest.mark.parametrize(("gap_ms", "commits"), [(60_000, True), (500_000, False)])
 def test_failures_with_commits_or_long_windows_between_them_do_not_end_the_run(gap_ms, commits):
     driver = four()
-    keep_failing(driver, gap_ms, commits)
+    keep_failing(driver, gap_ms, commits, reporters="bc")  # A single reporter would be left out (rule L19).
     assert driver.members == ALL and not events(driver, "gave_up")
 
 

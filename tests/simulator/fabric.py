@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
@@ -37,6 +38,8 @@ class LinkFault:
     """How long an error takes to appear."""
     lives: frozenset[Life] | None = None
     """The processes with which the fault ends. With None, it stays with the host."""
+    spares_tests: bool = False
+    """If True, it shows only under the load of training, so every link test passes."""
 
     def afflicts(self, life: Life) -> bool:
         """Return True if ``life`` is a culprit."""
@@ -59,6 +62,8 @@ class Fabric:
         """When a fault last began or passed. A launcher's repair does not count."""
         self.culprits: set[str] = set()
         """The hosts that have ever had a fault."""
+        self._flapping: list[LinkFault] = []
+        self._replacements: Counter[str] = Counter()
 
     def add(self, fault: LinkFault) -> None:
         """Begin a fault."""
@@ -84,10 +89,30 @@ class Fabric:
             self.faults.remove(fault)
             self.changed_ms = self._world.now_ms
 
+    def flap(self, fault: LinkFault, down_ms: int, up_ms: int) -> None:
+        """Begin a fault that keeps passing and returning, until ``stop_flapping``."""
+        self._flapping.append(fault)
+
+        def switch(is_down: bool) -> None:
+            if fault in self._flapping and fault.hosts:
+                (self.add if is_down else self.remove)(fault)
+                self._world.scheduler.after(down_ms if is_down else up_ms, switch, not is_down)
+
+        switch(True)
+
+    def stop_flapping(self) -> None:
+        """Leave each flapping link as it is now."""
+        self._flapping.clear()
+
     def replace_host(self, host: str) -> None:
         """Put a sound machine in the place of ``host``."""
-        for fault in self.faults:
+        self._replacements[host] += 1
+        for fault in (*self.faults, *self._flapping):
             fault.hosts.discard(host)
+
+    def machine(self, host: str) -> str:
+        """Return the name of the machine that is now in the place of ``host``."""
+        return host + "'" * self._replacements[host]
 
     def fault_between(self, life: Life, peers: Iterable[Life]) -> LinkFault | None:
         """Return a fault at either end of a link between ``life`` and one of ``peers``."""
@@ -97,9 +122,11 @@ class Fabric:
                     return fault
         return None
 
-    def fault_among(self, lives: list[Life]) -> LinkFault | None:
+    def fault_among(self, lives: list[Life], is_test: bool) -> LinkFault | None:
         """Return the oldest fault that breaks a link between two of ``lives``."""
         for fault in self.faults:
+            if is_test and fault.spares_tests:
+                continue
             if any(fault.cuts(culprit, peer) for culprit in filter(fault.afflicts, lives) for peer in lives):
                 return fault
         return None

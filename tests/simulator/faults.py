@@ -436,6 +436,9 @@ class Faults:
             delay_ms=world.random.choice((0, world.between((0, timeout_ms // 2)))),
             lives=frozenset(life for group in culprits for life in group.lives) if end == "process" else None,
         )
+        if world.settings.links_may_flap and world.chance(0.5):
+            fabric.flap(fault, world.between((20, 2 * timeout_ms)), world.between((20, 2 * timeout_ms)))
+            return
         fabric.add(fault)
         if end == "time":
             world.scheduler.after(world.between((20, 5 * timeout_ms)), fabric.remove, fault)

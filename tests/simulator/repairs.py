@@ -16,6 +16,8 @@ LASTING_FAILURES = 2
 class Repairs:
     """Restarts a suspect once, and then moves it to a spare host if the fault is proven to be its own.
 
+    One that has broken several quorums moves without a restart.
+
     Args:
         groups: The latest incarnation of each group. The launcher restarts one that has ended.
     """
@@ -34,17 +36,19 @@ class Repairs:
             return
         if kind == "cleared":
             self._restarted.discard(process.replica_id)
-        elif kind == "suspect" and fields["failures"] >= LASTING_FAILURES:
+        elif kind == "suspect":
+            recurs = fields["proven"] and fields["broken_quorums"] >= LASTING_FAILURES
+            is_lasting = recurs or fields["failures"] >= LASTING_FAILURES
             is_the_culprit = fields["proven"] or fields["alone"]
-            if is_the_culprit and fields["others_hold_state"]:
+            if is_lasting and is_the_culprit and fields["others_hold_state"]:
                 delay_ms = self._world.between((0, 50))
-                self._world.scheduler.after(delay_ms, self._repair, process, fields["proven"])
+                self._world.scheduler.after(delay_ms, self._repair, process, fields["proven"], recurs)
 
-    def _repair(self, process: Process, is_proven: bool) -> None:
+    def _repair(self, process: Process, is_proven: bool, recurs: bool) -> None:
         group = self._groups[process.replica_id]
         if group.process != process or not group.view.alive:
             return
-        if process.replica_id not in self._restarted:
+        if process.replica_id not in self._restarted and not (recurs and self._spare_hosts):
             self._world.hit("a suspect is restarted")
             self._restarted.add(process.replica_id)
             group.end("restarted as a suspect")

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from lighthouse.common.timeouts import Timeouts
+from simulator import flaps
 from simulator.faults import PROFILES
 from simulator.simulation import Report, Simulation
 from simulator.world import Settings
@@ -27,8 +28,10 @@ FIRST_SEED_WITH_ANNOUNCED_GROUPS = 300_000
 """From this seed on, the groups may know how many they are (rule R3)."""
 FIRST_SEED_WITH_HALTS = 400_000
 """From this seed on, ranks may halt the run (rule M34), batches may give NaN (rule M11), and a loop may be flat."""
+FIRST_SEED_WITH_FLAPS = 405_000
+"""From this seed on, links may flap (rule L19), and some seeds choose the profile "fabric" or a run of ``flaps``."""
 _ONLY_BY_NAME = ("successors", "waits", "nics", "fabric")
-"""No seed chooses these profiles, so that known seeds keep theirs."""
+"""These profiles are not part of the usual choice, so that known seeds keep theirs."""
 
 
 def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settings:
@@ -83,6 +86,11 @@ def settings_of(seed: int, profile: str | None = None, **changes: Any) -> Settin
         settings = settings.but(state_transport=slow.choice(("auto", "auto", "communicator", "http")))
     if seed >= FIRST_SEED_WITH_ANNOUNCED_GROUPS:
         settings = settings.but(announces_groups=slow.random() < 0.7)
+    if seed >= FIRST_SEED_WITH_FLAPS:
+        if profile is None and seed % 100 == 0:
+            return flaps.settings_of(seed).but(**changes)
+        settings = settings.but(profile="fabric") if seed % 20 == 1 else settings
+        settings = settings.but(links_may_flap=(profile or settings.profile) == "fabric")
     if profile is not None:
         changes["profile"] = profile
     settings = _fit(settings.but(**changes))

@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
 
+from simulator import flaps
 from simulator.cluster import Cluster
 from simulator.faults import Faults
 from simulator.group import Group
@@ -73,8 +74,9 @@ class Simulation:
 
         Raise Violation if a promise is violated or the groups do not recover.
         """
+        if self.world.settings.flapping:
+            return self.run_flaps(flaps.schedule_of(self.world.settings))
         world = self.world
-        quorums = self.cluster.quorums
         steps = self.cluster.steps
         faults = Faults(self.cluster, self.launcher)
         chaos_ms = world.settings.chaos_ms
@@ -87,13 +89,33 @@ class Simulation:
             calm_ms = world.now_ms
             if not self.advance(calm_ms + CALM_MS, lambda: steps.calm_steps >= CALM_STEPS):
                 world.fail("liveness", f"no {CALM_STEPS} common steps within {CALM_MS} ms")
+        return self._report(calm_ms)
+
+    def run_flaps(self, schedule: flaps.Schedule) -> Report:
+        """Run with flapping links. Raise Violation if that costs much more than the same links do when they stay down."""
+        control = Simulation(self.world.settings)
+        control.play_flaps(schedule.dead_for_good())
+        self.play_flaps(schedule)
+        self.cluster.liveness.check_goodput(control.cluster.liveness, schedule.begins_ms)
+        return self._report(self.world.now_ms)
+
+    def play_flaps(self, schedule: flaps.Schedule) -> None:
+        """Run with these faults, until their end."""
+        self.world.calm = True
+        with self.running():
+            schedule.inject(self.cluster, self.launcher)
+            self.advance(schedule.begins_ms + schedule.lasts_ms)
+
+    def _report(self, calm_ms: int) -> Report:
+        world = self.world
+        quorums = self.cluster.quorums
         return Report(
             seed=world.settings.seed,
             steps=quorums.lineage.last_step,
             quorums=len(quorums.by_id),
             incarnations=len(self.launcher.all),
             total_losses=quorums.total_losses,
-            lost_gradients=steps.lost_gradients,
+            lost_gradients=self.cluster.steps.lost_gradients,
             events=world.scheduler.events,
             calm_ms=world.now_ms - calm_ms,
         )
@@ -114,6 +136,7 @@ class Simulation:
         fabric = self.cluster.fabric
         liveness = self.cluster.liveness
         self.advance(world.now_ms + world.settings.lasting_ms)
+        fabric.stop_flapping()
         if not self.advance(world.now_ms + CALM_MS, lambda: liveness.has_settled):
             world.fail("liveness", f"the run has neither committed nor ended within {CALM_MS} ms")
         for fault in list(fabric.faults):

@@ -91,7 +91,7 @@ class Trainer:
             initial_digest=self._replica.content,
             state_address=runtime.server.addresses[0],
             windowed=windowed,
-            host=self._life.host,
+            host=self._cluster.fabric.machine(self._life.host),
             batch=self._core.batch,
         )
         if await_order is None:

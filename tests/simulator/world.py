@@ -109,6 +109,10 @@ class Settings:
     """How often the launcher can move a group whose host is at fault."""
     lasting_ms: int = 0
     """For how long after the fault phase the faults of the data network stay, at least."""
+    links_may_flap: bool = False
+    """If True, a fault of the data network may keep passing and returning during the fault phase."""
+    flapping: bool = False
+    """If True, the run has the faults of ``flaps`` instead of its profile's, and its goodput is checked (rule L19)."""
     cut_link: bool = False
     """If True, the first two groups can never reach each other, even after the fault phase."""
     bad_transfer_chance: float = 0.0

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import test_flapping_links
 import test_lasting_faults
 
 from lighthouse.core import link_search
+from lighthouse.core.flapping import Flapping
 from lighthouse.core.link_faults import LinkFaults
 from lighthouse.core.suspects import Suspects
 from mutations.registry import mutation
@@ -36,6 +38,10 @@ def _a_fault_passes(m: pytest.MonkeyPatch) -> None:
 
 def _an_outage_lasts(m: pytest.MonkeyPatch) -> None:
     test_lasting_faults.test_an_outage_that_lasts_ends_the_run_with_a_save()
+
+
+def _a_nic_flaps(m: pytest.MonkeyPatch) -> None:
+    test_flapping_links.test_a_flapping_nic_costs_about_as_much_as_a_dead_one_and_is_moved()
 
 
 @mutation("L17: a quorum that fails in its communicator is followed by a search", "nics")
@@ -73,6 +79,21 @@ def the_run_gives_up_after_three_failures(m: pytest.MonkeyPatch) -> None:
         return original(self, plan)
 
     m.setattr(LinkFaults, "_gives_up", gives_up)
+
+
+@mutation("L19: evidence outlives a commit", schedule=_a_nic_flaps)
+def a_commit_drops_the_evidence(m: pytest.MonkeyPatch) -> None:
+    original = LinkFaults._count_failure
+
+    def count_failure(self: LinkFaults, plan) -> None:
+        if plan.committed and not self._is_reviewed:
+            flapping: Flapping = self._flapping
+            flapping._breaks = []
+            flapping._patrol.stop()
+            flapping._offenders._offenders.clear()
+        original(self, plan)
+
+    m.setattr(LinkFaults, "_count_failure", count_failure)
 
 
 @mutation("M33: a test reduces data", "nics")

@@ -172,7 +172,10 @@ class Collective:
         return self._is_broken
 
     def _fault(self) -> LinkFault | None:
-        return self._fabric.fault_among([seat.life for seat in self.seats.values()])
+        seats = self.seats.values()
+        return self._fabric.fault_among(
+            [seat.life for seat in seats], any(seat.spec.is_test for seat in seats)
+        )
 
     def _noticing(self, fault: LinkFault) -> list[Seat]:
         """Return the seats that get an error."""

@@ -1,4 +1,4 @@
-"""Checks that a run never stalls: it commits while it can, and otherwise saves and exits (rules L17, L18).
+"""Checks that a run never stalls: it commits while it can, and otherwise saves and exits (rules L17 to L19).
 
 What is possible follows from the injected faults alone. The Lighthouse's opinion is not consulted.
 """
@@ -20,6 +20,8 @@ BOUND_TIMEOUTS = 15
 """The bound on a standstill, in multiples of ``timeout_ms``."""
 BOUND_FLOORS = 5
 """The bound also has this many least durations of a silent link test, which do not shrink with ``timeout_ms``."""
+LEAST_GOODPUT = 0.9
+"""The share of the steps with a dead link that a run must also commit if that link flaps."""
 
 
 class Outlook(Enum):
@@ -48,6 +50,7 @@ class LivenessOracle:
         """The longest standstill during which the run could have committed."""
         self._outlook_ms = 0
         self._commit_ms = 0
+        self._step_times_ms: dict[int, int] = {}
         self._gave_up_ms = 0
         self._unsaved: Head | None = None
         """The newest state among the groups that have given up, until one of them has saved it."""
@@ -63,6 +66,20 @@ class LivenessOracle:
         """Handle an event about ``process`` in the log of ``writer``: "lighthouse" or "group"."""
         if writer == "group" and kind == "commit":
             self._commit_ms = self._world.now_ms
+            self._step_times_ms.setdefault(fields["step"], self._commit_ms)
+
+    def steps_since(self, since_ms: int) -> int:
+        """Return how many steps were first committed after that time."""
+        return sum(time_ms > since_ms for time_ms in self._step_times_ms.values())
+
+    def check_goodput(self, control: LivenessOracle, since_ms: int) -> None:
+        """Compare this run, whose links have flapped since that time, with one in which they have stayed down."""
+        steps = self.steps_since(since_ms)
+        with_dead_links = control.steps_since(since_ms)
+        if steps < LEAST_GOODPUT * with_dead_links:
+            self._world.fail(
+                "L19", f"{steps} steps with flapping links, but {with_dead_links} with dead ones"
+            )
 
     def gives_up(self, group: GroupView) -> None:
         """Check that a group is told to give up only after the limit, and note the state that must be saved."""
