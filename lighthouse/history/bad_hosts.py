@@ -10,8 +10,6 @@ from lighthouse.history.suspects import Suspects
 
 _DAY_S = 86_400.0
 _MOST_DAYS = 14
-MEMORY_S = _MOST_DAYS * _DAY_S
-"""No evidence counts for longer."""
 LOGS = ("launcher", "lighthouse")
 """The event logs that hold the evidence."""
 LASTING_FAILURES = 2

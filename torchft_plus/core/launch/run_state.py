@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from lighthouse.common.events import EventLog
+from lighthouse.history.bad_hosts import BadHost
 from lighthouse.history.run import RunHistory
 from lighthouse.history.shares import OwnShares
 from torchft_plus.core.config import RunFile
@@ -52,6 +53,8 @@ class RunState:
         self.incarnations = incarnations
         self.log = log
         self.clock = clock
+        self.bad_hosts: dict[str, BadHost] = {}
+        """By node, the machines that were at fault in the training's earlier launches."""
         self.is_saved = False
         """Whether ``launcher.json`` is up to date. Whoever changes what ``save`` returns must reset it."""
         self._offset_ms = round(1000 * (time.time() - time.monotonic()))

@@ -88,6 +88,7 @@ from torchft_plus.core.launch.run_state import RunState, least_groups
 from torchft_plus.core.launch.stop_signals import StopSignals
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.updates.updater import Updater
+from torchft_plus.core.launch.watch.earlier_hosts import bad_hosts_before
 from torchft_plus.core.launch.watch.exit_watch import ExitWatch
 from torchft_plus.core.launch.watch.host_pool import HostPool
 from torchft_plus.core.launch.watch.scaler import Scaler
@@ -224,6 +225,8 @@ class Supervisor:
             self._recorder.launch.id if self._recorder else None,
         )
         self._state = RunState(run, history, saved, self._fleet, self._incarnations, self._log, self._clock)
+        if not history.spawns:  # An adopted run has this evidence in its saved state.
+            self._state.bad_hosts = {host.node: host for host in bad_hosts_before(run, folder, environment)}
         self._attach_parts(folder, chaos)
 
     def _attach_parts(self, folder: Path, plan: Schedule | None) -> None:
@@ -709,6 +712,7 @@ class Supervisor:
             proven=bool(event.fields.get("proven")),
             alone=bool(event.fields.get("alone")),
             others_hold_state=bool(event.fields.get("others_hold_state")),
+            broken_quorums=event.integer("broken_quorums"),
         )
         self._decide(suspected, now_s)
 

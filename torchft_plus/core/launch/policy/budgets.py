@@ -75,7 +75,7 @@ class Host:
     """The scheduler's name of its last machine, to which its failures belong."""
     failed_audits: int = 0
     exclusions: int = 0
-    """How often the host has been excluded."""
+    """How often the host has been excluded. Each earlier launch in which it was at fault counts as once."""
     free_from_ms: int = 0
     """For a spare, the earliest time at which a group may move to it."""
     notice_ms: int | None = None
@@ -119,9 +119,15 @@ class SpareHosts:
         """Remove a spare that the run no longer has."""
         self._hosts.remove(host)
 
-    def take(self) -> Host:
-        """Remove and return the host that has been free the longest."""
-        self._hosts.sort(key=lambda host: (host.state is not HostState.UP, host.free_from_ms))
+    def take(self, now_ms: int) -> Host:
+        """Remove and return the host that has been free the longest, of those that were excluded least often."""
+        self._hosts.sort(
+            key=lambda host: (
+                host.state is not HostState.UP or host.free_from_ms > now_ms,
+                host.exclusions,
+                host.free_from_ms,
+            )
+        )
         return self._hosts.pop(0)
 
     def add(self, host: Host, free_from_ms: int) -> None:

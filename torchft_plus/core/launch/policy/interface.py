@@ -162,6 +162,14 @@ class HostReleased:
 
 
 @dataclass(frozen=True, slots=True)
+class HostDistrusted:
+    """The host's machine was at fault in this many of the training's earlier launches."""
+
+    host: str
+    faults: int
+
+
+@dataclass(frozen=True, slots=True)
 class HostObserved:
     """The scheduler's word on a host has changed."""
 
@@ -211,6 +219,7 @@ class Suspected:
     proven: bool
     alone: bool
     others_hold_state: bool
+    broken_quorums: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,6 +313,7 @@ PolicyEvent = (
     | HostLost
     | HostAdded
     | HostReleased
+    | HostDistrusted
     | HostObserved
     | Scale
     | Slow

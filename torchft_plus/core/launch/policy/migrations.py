@@ -219,7 +219,7 @@ class Migrations:
         )
 
     def _start(self, group: SupervisedGroup, now_ms: int) -> None:
-        group.successor_hosts = self._placement.reserve()
+        group.successor_hosts = self._placement.reserve(now_ms)
         group.successor_until_ms = now_ms + self._timeout_ms
         self.is_active = True
         self._do(StartSuccessor(group.replica_id, tuple(host.name for host in group.successor_hosts)))

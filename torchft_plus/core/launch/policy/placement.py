@@ -146,6 +146,34 @@ class Placement:
         if host not in self._spares and host not in self._held_by(self.groups.values()):
             self._spares.add(host, now_ms)
 
+    def distrust(self, name: str, faults: int) -> None:
+        """Record that a host was at fault in earlier launches, so that it is the last spare to be used."""
+        host = self.hosts[name]
+        host.exclusions = max(host.exclusions, faults)
+
+    def prefer_trusted(self, group: SupervisedGroup, now_ms: int) -> list[PolicyEffect]:
+        """Before a group's first start, exchange its distrusted hosts for better spares that need not be waited for long."""
+        effects: list[PolicyEffect] = []
+        for place, old in enumerate(() if group.has_started else group.hosts):
+            if not old.exclusions:
+                continue
+            better = [
+                spare
+                for spare in self._usable(now_ms)
+                if spare.exclusions < old.exclusions and spare.availability is not HostAvailability.QUEUED
+            ]
+            if not better:
+                continue
+            new = min(better, key=lambda spare: (spare.exclusions, spare.state is not HostState.UP))
+            self._spares.remove(new)
+            self._spares.add(old, now_ms)
+            group.hosts[place] = new
+            group.suspect = group.hosts[0]
+            effects.append(
+                Say(f"{group.replica_id} starts on {new.label}, and {old.label} becomes the last spare.")
+            )
+        return effects
+
     def demand(self, now_ms: int, for_repairs: int, least_groups: int) -> HostDemand:
         """Return the run's need for hosts. Suspects wait for ``for_repairs`` spares."""
         waiting = [group for group in self.groups.values() if group.awaits_hosts]
@@ -210,12 +238,12 @@ class Placement:
     def assign(self, group: SupervisedGroup, now_ms: int) -> None:
         """Give spares to a group without hosts, if there are enough."""
         if not group.hosts and self.has_room(now_ms):
-            group.hosts = self.reserve()
+            group.hosts = self.reserve(now_ms)
             group.suspect = group.hosts[0]
 
-    def reserve(self) -> list[Host]:
+    def reserve(self, now_ms: int) -> list[Host]:
         """Take the spares for a whole group. Requires ``has_room``."""
-        return [self._spares.take() for _ in range(self._size)]
+        return [self._spares.take(now_ms) for _ in range(self._size)]
 
     def give_back(self, host: Host, free_from_ms: int) -> None:
         """Make a spare of a host that a group or its successor has left."""
@@ -248,7 +276,7 @@ class Placement:
             return [Say(f"{group.replica_id} returns to its hosts, because the spares are no longer free.")]
         old = list(group.hosts)
         group.moved_for_speed = True
-        moves = [self._exchange(group, host, "is slow") for host in old]
+        moves = [self._exchange(group, host, "is slow", now_ms, excluded=True) for host in old]
         for host in old:
             self._spares.exclude(host, now_ms)
         return [
@@ -263,7 +291,7 @@ class Placement:
             return []
         effects: list[PolicyEffect] = []
         for old in faulty:
-            effects.append(self._exchange(group, old, "has a network fault"))
+            effects.append(self._exchange(group, old, "has a network fault", now_ms, excluded=True))
             for_s = self._spares.exclude(old, now_ms) / 1000
             text = f"{old.label} is excluded for {for_s:g} s, and the group moves to {group.suspect.label}"
             effects.append(Say(f"{group.replica_id} has a network fault: {text}."))
@@ -295,7 +323,7 @@ class Placement:
         if (why := self.reason_to_move(group, now_ms)) is None:
             return []
         old = group.suspect
-        moved = self._exchange(group, old, why)
+        moved = self._exchange(group, old, why, now_ms, excluded=True)
         group.failures = 0
         group.moved = True
         how_long = (
@@ -337,12 +365,11 @@ class Placement:
                 HostAvailability.HOPELESS,
             )
             if is_queued and self.has_spare(now_ms):
-                self._exchange(group, old, "")  # Nothing has run there, so this is no move.
+                self._exchange(group, old, "", now_ms)  # Nothing has run there, so this is no move.
                 self._spares.add(old, now_ms)
             elif (is_lost or old.notice_ms is not None) and self._spares.count_free(now_ms):
-                effects.append(
-                    self._exchange(group, old, "has lost its host" if is_lost else "has a preemption notice")
-                )
+                why = "has lost its host" if is_lost else "has a preemption notice"
+                effects.append(self._exchange(group, old, why, now_ms))
                 effects.append(
                     Say(f"{group.replica_id} moves from {old.label} to the spare {group.suspect.label}.")
                 )
@@ -353,14 +380,15 @@ class Placement:
         """Replace all of the group's hosts with spares, if there are enough. The old hosts are not used again."""
         if self._spares.count_free(now_ms) < len(group.hosts):
             return []
-        moves = [self._exchange(group, old, "is drained") for old in list(group.hosts)]
+        moves = [self._exchange(group, old, "is drained", now_ms) for old in list(group.hosts)]
         return [*moves, Say(f"{group.replica_id} is drained, and moves to {labels_of(group.hosts)}.")]
 
-    def _exchange(self, group: SupervisedGroup, old: Host, why: str) -> Emit:
-        new = group.suspect = group.hosts[group.hosts.index(old)] = self._spares.take()
-        return Emit(
-            "moved", {"replica_id": group.replica_id, "left": old.name, "host": new.name, "reason": why}
-        )
+    def _exchange(
+        self, group: SupervisedGroup, old: Host, why: str, now_ms: int, excluded: bool = False
+    ) -> Emit:
+        new = group.suspect = group.hosts[group.hosts.index(old)] = self._spares.take(now_ms)
+        fields = {"replica_id": group.replica_id, "left": old.name, "host": new.name, "reason": why}
+        return Emit("moved", {**fields, "excluded": True} if excluded else fields)
 
     def _new_host(self, name: str) -> Host:
         return Host(name, Budget(self._options.max_host_failures, self.window_ms))

@@ -1,7 +1,7 @@
 """Repairs the groups that the Lighthouse has left out because they fail its link tests (rule L17). Pure.
 
 Some faults end with the process, and others stay with the host. So a group is restarted once, and if its fault is then
-proven, it moves once. Otherwise the run continues without it. It stays alive, and returns if it passes a later test.
+proven, it moves once. It moves at once if a spare is free, and the fault has occurred before (rule L19). Otherwise the run continues without it. It stays alive, and returns if it passes a later test.
 
 No budget is charged. The two repairs are available again when the group has trained, and ``launch.failure_window_s`` has
 passed since the last one.
@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from lighthouse.history.bad_hosts import LASTING_FAILURES
 from torchft_plus.core.launch.policy.budgets import Host
 from torchft_plus.core.launch.policy.groups import Phase, SupervisedGroup
 from torchft_plus.core.launch.policy.incarnation import Departure, Suspicion
 from torchft_plus.core.launch.policy.interface import Emit, PolicyEffect, Suspected
 from torchft_plus.core.launch.policy.placement import Placement
-
-LASTING_FAILURES = 2
-"""A single failed test may be due to a slow group or a passing outage."""
 
 
 class Repairs:
@@ -43,15 +41,19 @@ class Repairs:
             group.restarted_for_link = False
             group.moved_for_link = False
         blocker = self._blocker(group, event)
-        is_lasting = event.failures >= LASTING_FAILURES
-        needs_host = is_lasting and group.restarted_for_link and not blocker
+        faulty = self._hosts_of(group, event.ranks)
+        has_record = event.broken_quorums >= LASTING_FAILURES or all(host.exclusions for host in faulty)
+        recurs = event.proven and has_record
+        is_lasting = recurs or event.failures >= LASTING_FAILURES
+        skips_restart = recurs and self._has_spares(len(faulty), now_ms)
+        needs_host = is_lasting and (group.restarted_for_link or skips_restart) and not blocker
         incarnation.suspect(Suspicion(event.ranks, event.others_hold_state, needs_host))
         if not is_lasting:
             return False
         if blocker:
             self._report(group, "none", blocker)
             return False
-        if needs_host and not self._has_spares(group, now_ms):
+        if needs_host and not self._has_spares(len(faulty), now_ms):
             self._report(group, "none", "a restart has not helped, and no spare is free")
             return False
         self._begin(group, now_ms)
@@ -64,7 +66,7 @@ class Repairs:
             return []
         due: list[SupervisedGroup] = []
         for group in self._waiting_for_hosts():
-            if self._has_spares(group, now_ms):
+            if self._has_spares(len(self._faulty_hosts(group)), now_ms):
                 self._begin(group, now_ms)
                 due.append(group)
         return due
@@ -105,7 +107,8 @@ class Repairs:
 
     def _begin(self, group: SupervisedGroup, now_ms: int) -> None:
         if self._needs_host(group):
-            self._report(group, "move", "a restart has not helped")
+            why = "a restart has not helped" if group.restarted_for_link else "the fault keeps returning"
+            self._report(group, "move", why)
         else:
             self._report(group, "restart", "the fault may end with its processes")
         group.restarted_for_link = True
@@ -126,8 +129,8 @@ class Repairs:
         suspicion = group.incarnation.suspicion
         return suspicion is not None and suspicion.needs_host and group.phase in (Phase.RUNNING, Phase.KILLED)
 
-    def _has_spares(self, group: SupervisedGroup, now_ms: int) -> bool:
-        """Return whether enough spares are free for the group's faulty hosts.
+    def _has_spares(self, count: int, now_ms: int) -> bool:
+        """Return whether ``count`` spares are free.
 
         The spares for the groups that have been killed, and have yet to move, are taken.
         """
@@ -136,11 +139,14 @@ class Repairs:
             for other in self._placement.groups.values()
             if other.incarnation.departs(Departure.REPAIR) and self._needs_host(other)
         ]
-        needed = sum(len(self._faulty_hosts(one)) for one in (group, *moving))
+        needed = count + sum(len(self._faulty_hosts(one)) for one in moving)
         return self._placement.has_spare(now_ms, needed)
 
     def _faulty_hosts(self, group: SupervisedGroup) -> list[Host]:
-        """Return the hosts of the ranks that have failed, or all of them if the tests name no rank."""
         suspicion = group.incarnation.suspicion
-        places = {rank * len(group.hosts) // self._ranks for rank in (suspicion.ranks if suspicion else ())}
+        return self._hosts_of(group, suspicion.ranks if suspicion else ())
+
+    def _hosts_of(self, group: SupervisedGroup, ranks: tuple[int, ...]) -> list[Host]:
+        """Return the hosts of the ranks that have failed, or all of them if the tests name no rank."""
+        places = {rank * len(group.hosts) // self._ranks for rank in ranks}
         return [host for place, host in enumerate(group.hosts) if place in places] or list(group.hosts)

@@ -70,6 +70,7 @@ from torchft_plus.core.launch.policy.interface import (
     Forget,
     GroupGone,
     HostAdded,
+    HostDistrusted,
     HostLost,
     HostObserved,
     HostReleased,
@@ -232,6 +233,8 @@ class RestartPolicy:
                 self._placement.add(host)
             case HostReleased(host):
                 self._placement.remove(host)
+            case HostDistrusted(host, faults):
+                self._placement.distrust(host, faults)
             case HostObserved():
                 self._host_observed(event)
             case Scale():
@@ -436,6 +439,7 @@ class RestartPolicy:
         """Start an incarnation if all of the group's hosts are up, or can be replaced."""
         self._effects += self._placement.replace_lost(group, self._now_ms)
         self._placement.assign(group, self._now_ms)
+        self._effects += self._placement.prefer_trusted(group, self._now_ms)
         # A host with a notice is about to go. While all groups save, a new one would start from an older checkpoint.
         is_held = group.has_notice or self._migrations.is_saving
         if group.hosts and not is_held and all(host.state is HostState.UP for host in group.hosts):

@@ -12,7 +12,14 @@ from torchft_plus.core.launch.cluster.incarnations import Incarnation
 from torchft_plus.core.launch.policy.budgets import HostState
 from torchft_plus.core.launch.policy.disruptions import Disruptions
 from torchft_plus.core.launch.policy.host_status import Allocation, HostPhase, HostStatus
-from torchft_plus.core.launch.policy.interface import HostAdded, HostLost, HostReleased, HostUp, StopRequested
+from torchft_plus.core.launch.policy.interface import (
+    HostAdded,
+    HostDistrusted,
+    HostLost,
+    HostReleased,
+    HostUp,
+    StopRequested,
+)
 from torchft_plus.core.launch.policy.provisioning import (
     EndRun,
     HostHealth,
@@ -152,4 +159,10 @@ class HostPool:
             self._state.fleet.drop_if_silent(change.host, now_s)
             self._state.workers.lose(change.host)
         if change.host not in self._state.workers.own_hosts:  # The policy does not know those.
+            if isinstance(change, HostUp) and self._state.bad_hosts:
+                self._distrust(change.host, now_s)
             self.checks.take(change, now_s)
+
+    def _distrust(self, host: str, now_s: float) -> None:
+        if bad := self._state.bad_hosts.get(self._state.fleet.node_of(host) or host):
+            self._decide(HostDistrusted(host, bad.faults), now_s)

@@ -55,7 +55,7 @@ def fail(policy: Policy, who: str, now_ms: int, status: int = -9) -> list[Policy
 
 def moves(who: str, why: str, left: str, how_long: str, host: str) -> list[PolicyEffect]:
     return [
-        Emit("moved", {"replica_id": who, "left": left, "host": host, "reason": why}),
+        Emit("moved", {"replica_id": who, "left": left, "host": host, "reason": why, "excluded": True}),
         Say(f"{who} {why}: {left} is excluded {how_long}, and the group moves to {host}."),
     ]
 
@@ -190,7 +190,7 @@ def test_a_host_with_a_long_exclusion_does_not_block_one_with_a_shorter_one() ->
     )
     spares = SpareHosts([], WINDOW_MS)
     assert [spares.exclude(host, 0) for host in (often, once)] == [4 * WINDOW_MS, WINDOW_MS]
-    assert spares.take() is once
+    assert spares.take(WINDOW_MS) is once
 
 
 def test_the_budget_is_named_only_if_it_makes_a_restart_wait() -> None:

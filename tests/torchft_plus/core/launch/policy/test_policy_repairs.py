@@ -29,6 +29,7 @@ from torchft_plus.core.launch.policy.interface import (
     End,
     Finishing,
     HostAdded,
+    HostDistrusted,
     HostUp,
     Kill,
     KillStandby,
@@ -58,6 +59,8 @@ def killed(who: str = A) -> list[PolicyEffect]:
 
 RESTART = [decision("restart", "the fault may end with its processes"), *killed()]
 MOVE = [decision("move", "a restart has not helped"), *killed()]
+MOVED = {"replica_id": A, "left": "host_a", "host": "x"}
+MOVE_AT_ONCE = [decision("move", "the fault keeps returning"), *killed()]
 NO_SPARE = [decision("none", "a restart has not helped, and no spare is free")]
 
 
@@ -77,7 +80,7 @@ def test_a_suspect_is_restarted_once_and_moved_once_and_no_budget_is_charged() -
     assert policy.at(2, suspected(failures=1)) == []
     assert policy.at(3, suspected()) == MOVE
     assert start_again(policy, 3) == [
-        Emit("moved", {"replica_id": A, "left": "host_a", "host": "x", "reason": "has a network fault"}),
+        Emit("moved", {**MOVED, "reason": "has a network fault", "excluded": True}),
         Say(
             f"a has a network fault: host_a is excluded for {WINDOW_MS // 1000} s, and the group moves to x."
         ),
@@ -209,3 +212,38 @@ def test_a_launcher_that_adopts_the_run_continues_the_repair() -> None:
         decision("none", "neither a restart nor another host has helped")
     ]
     assert adopted(policy).handle(suspected(failures=3), 2) == []
+
+
+def test_a_group_that_keeps_breaking_quorums_moves_without_a_restart() -> None:
+    policy = Policy(trained="abc", spares=("x",))
+    assert policy.at(1, suspected(failures=1, broken_quorums=2, proven=False)) == []
+    assert policy.at(2, suspected(failures=1, broken_quorums=2)) == MOVE_AT_ONCE
+    assert start_again(policy, 2)[-1] == Start(A, ("x",))
+
+
+def test_without_a_spare_it_is_restarted_once_and_then_waits_for_one() -> None:
+    policy = Policy(trained="abc")
+    assert policy.at(1, suspected(failures=1, broken_quorums=2)) == RESTART
+    assert start_again(policy, 1) == [start(A)]
+    assert policy.at(2, suspected(failures=0, broken_quorums=2)) == NO_SPARE
+    assert policy.at(3, HostAdded("x"), HostUp("x")) == MOVE
+
+
+def test_a_host_that_failed_in_an_earlier_launch_is_left_at_its_first_proven_fault() -> None:
+    policy = Policy(trained="abc", spares=("x",))
+    assert policy.at(1, HostDistrusted("host_a", 1), suspected(failures=1)) == MOVE_AT_ONCE
+
+
+@pytest.mark.parametrize(("spares", "host"), [((), "host_a"), (("x", "y"), "x")])
+def test_a_launch_starts_on_such_a_host_only_if_it_has_no_other(spares: tuple[str, ...], host: str) -> None:
+    policy = RestartPolicy(IDS, 1, hosts_of(IDS) + spares, LIMITS)
+    for event in (HostDistrusted("host_a", 1), *map(HostUp, hosts_of(IDS) + spares)):
+        policy.handle(event, 0)
+    starts = [effect for effect in policy.tick(0) if isinstance(effect, Start)]
+    assert starts == [Start(A, (host,)), start(B), start(C)]
+
+
+def test_such_a_host_is_the_last_spare() -> None:
+    policy = Policy(trained="abc", spares=("x", "y"))
+    assert policy.at(1, HostDistrusted("x", 1), suspected(broken_quorums=2)) == MOVE_AT_ONCE
+    assert start_again(policy, 1)[-1] == Start(A, ("y",))
