@@ -111,6 +111,9 @@ SILENT = "silent"
 FINISHED = "finished"
 """The phase of a group that has finished training."""
 MAX_NAMED_RANKS = 16
+INJECTED_FAILURE = "injected communicator failure"
+INJECTED_DEAD_LINK = "injected dead link"
+"""A ``Fault`` whose reason contains one of these two says nothing about a host (rule L19)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from lighthouse.common.messages import Fault, GiveUp, Head, Process
+from lighthouse.common.messages import INJECTED_DEAD_LINK, INJECTED_FAILURE, Fault, GiveUp, Head, Process
 from lighthouse.core.decision_log import DecisionLog
 from lighthouse.core.flapping import Flapping
 from lighthouse.core.forming import Plan, Wait, count_groups
@@ -35,6 +35,7 @@ class _Failure:
     """The members whose communicator has failed."""
     may_be_slow: bool = True
     """All of them have said so; see ``Fault``."""
+    is_injected: bool = False
 
 
 @dataclass(slots=True)
@@ -61,6 +62,8 @@ class _Standstill:
     doubted: frozenset[Process] = frozenset()
     # The group that reported the first failure. Empty after a further failure.
     first_reporter: str = ""
+    # Whether the last failure may have been caused by a host's links.
+    is_evidence: bool = False
 
     def count_failure(self, now_ms: int) -> None:
         self.failures += 1
@@ -121,6 +124,9 @@ class LinkFaults:
         if fault.in_communicator:
             self._failure.reporters.add(reporter.process)
             self._failure.may_be_slow &= fault.may_be_slow
+            self._failure.is_injected |= (
+                INJECTED_FAILURE in fault.reason or INJECTED_DEAD_LINK in fault.reason
+            )
 
     def review(self, plan: Plan) -> Plan | Wait:
         """Return the plan without the groups that fail their link tests, or what to wait for."""
@@ -160,6 +166,7 @@ class LinkFaults:
         standstill.count_failure(self._roster.timer.now_ms)
         standstill.reason = failure.reason
         standstill.may_be_slow = failure.may_be_slow
+        standstill.is_evidence = not (failure.may_be_slow or failure.is_injected)
         # If every build is slow, link tests expire too. One round with several pairs shows whether that is so.
         is_worth_a_round = not standstill.searches and len(plan.members) >= 4
         standstill.owes_search = bool(failure.reporters) and (is_worth_a_round or not failure.may_be_slow)
@@ -270,7 +277,7 @@ class LinkFaults:
             self._decisions.announce(text)
         else:
             self._decisions.log(text)
-        has_broken = standstill.owes_search and not standstill.may_be_slow
+        has_broken = standstill.owes_search and standstill.is_evidence
         if has_broken and not finding.left_out:
             self._flapping.note_break(peers, standstill.first_reporter)
         # If most groups fail, the network is down, and that is no evidence against any of them.

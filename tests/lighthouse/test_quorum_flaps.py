@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from core_driver import Driver, name_of
 
-from lighthouse.common.messages import Fault, Head, LinkTestInfo, Position
+from lighthouse.common.messages import INJECTED_FAILURE, Fault, Head, LinkTestInfo, Position
 
 MINUTE_MS = 60_000
 STEP_MS = 7_000
@@ -241,6 +241,17 @@ def test_a_group_that_keeps_losing_the_lighthouse_stays_out_after_the_fourth_tim
         out.append(run.out)
     assert out == [[], [], [], ["c"]]
     assert "keeps losing its connection" in run.events("suspect")[0]["reason"]
+
+
+def test_injected_failures_of_a_communicator_are_held_against_nobody():
+    run = Flaps("a b c d", nic())
+    for _ in range(6):
+        run.play(STEP_MS)
+        run.driver.up("c", Fault(run.driver.quorum.id, None, INJECTED_FAILURE, in_communicator=True))
+        run.ask()
+    tests = len(run.driver.link_tests)
+    run.play(MINUTE_MS)
+    assert not run.suspects() and len(run.driver.link_tests) == tests
 
 
 def test_one_broken_quorum_starts_no_tests_beside_the_next():

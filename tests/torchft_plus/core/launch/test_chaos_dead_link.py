@@ -60,10 +60,10 @@ def test_a_dead_link_fails_old_and_new_communicators_until_its_time_is_over(conn
     link.fail(1)  # A shorter fault does not end the longer one.
     now_s[0] += 9
     own, of_peer = errors_of_allreduce(old)
-    assert (str(own), own.peer_rank) == ("injected dead link", None) and of_peer is not None
+    assert (str(own), own.peer_rank) == ("injected link outage", None) and of_peer is not None
     # This member's peer takes no part, because gloo may fail its build already.
     new = BackendOverLink(SimpleNamespace(create=lambda spec: connect(healthy, healthy)[0]), link)
-    assert str(errors_of_allreduce([new.create(old[0].spec)])[0]) == "injected dead link"
+    assert str(errors_of_allreduce([new.create(old[0].spec)])[0]) == "injected link outage"
     assert errors_of_allreduce(connect(exposed)) == [None], "a group that trains alone needs no link"
 
     now_s[0] += 1

@@ -1,7 +1,8 @@
 """Repairs the groups that the Lighthouse has left out because they fail its link tests (rule L17). Pure.
 
 Some faults end with the process, and others stay with the host. So a group is restarted once, and if its fault is then
-proven, it moves once. It moves at once if a spare is free, and the fault has occurred before (rule L19). Otherwise the run continues without it. It stays alive, and returns if it passes a later test.
+proven, it moves once. It moves at once if a spare is free, and the fault has occurred before (rule L19).
+Otherwise the run continues without it. It stays alive, and returns if it passes a later test.
 
 No budget is charged. The two repairs are available again when the group has trained, and ``launch.failure_window_s`` has
 passed since the last one.

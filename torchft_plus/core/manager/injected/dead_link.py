@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import weakref
 from collections.abc import Callable
 
+from lighthouse.common.messages import INJECTED_DEAD_LINK
 from torchft_plus.core.communicators.base import Backend, Communicator, CommunicatorSpec, carries_state
 
-REASON = "injected dead link"
+_PASSING = "injected link outage"
+"""The error of a fault with a duration. If it is repeated, the run treats it as a flapping link."""
 
 
 class Link:
@@ -30,7 +33,7 @@ class Link:
             self._dead_until_s = max(self._dead_until_s, self._now_s() + for_s)
             communicators = list(self._communicators)
         for communicator in communicators:
-            communicator.abort(REASON)
+            communicator.abort(self._reason)
 
     def restore(self) -> None:
         """End the fault. The communicators that it has failed do not recover."""
@@ -43,7 +46,11 @@ class Link:
             self._communicators.add(communicator)
             is_dead = self._now_s() < self._dead_until_s
         if is_dead:
-            communicator.abort(REASON)
+            communicator.abort(self._reason)
+
+    @property
+    def _reason(self) -> str:
+        return INJECTED_DEAD_LINK if math.isinf(self._dead_until_s) else _PASSING
 
 
 class BackendOverLink:

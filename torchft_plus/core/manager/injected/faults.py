@@ -23,6 +23,7 @@ from typing import Any
 import torch
 
 from lighthouse.common.events import ENVIRONMENT_VARIABLE
+from lighthouse.common.messages import INJECTED_FAILURE
 from torchft_plus.core.communicators.base import Backend, Communicator
 from torchft_plus.core.communicators.gloo_sockets import break_connections, connections
 from torchft_plus.core.manager.injected.dead_link import BackendOverLink, Link
@@ -228,7 +229,7 @@ def _fail_communicator(for_s: float) -> None:
             logger.warning("fail_communicator had no effect: this rank had no communicator for %g s", for_s)
             return
         time.sleep(_SWEEP_EVERY_S)
-    communicator.abort("injected communicator failure")
+    communicator.abort(INJECTED_FAILURE)
 
 
 def _corrupt(for_s: float) -> None:
