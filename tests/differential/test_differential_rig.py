@@ -247,7 +247,7 @@ def test_status_0_implies_the_stock_jobs_weights_and_curves(tmp_path, monkeypatc
     excuse = Known("defect", {}, "weights", "diverged", may_fail=(ORACLE, "curves", "files"), status=status)
     monkeypatch.setattr("differential.known.KNOWN", [excuse])
     ours = logged(tmp_path / "ours", **flaw)
-    stopped = Record(1, trace(last=0))
+    stopped = Record(10, trace(last=0))
     ours = Result(ours.output, [stopped, Record(status, trace(), (("diverged", "it differs"),))])
     case = Case(fault="stop")
     found = surprises(case, judge(case, logged(tmp_path / "stock"), ours))

@@ -169,8 +169,6 @@ class Supervisor:
         self._signals = StopSignals()
         self._kill_at_s: float | None = None
         """Once ``launch.deadline_s`` has passed: when the groups that are left are killed. Infinite once they were."""
-        self._is_stop_requested = history.progress.stopped
-        """Whether an operator, a signal or the deadline has begun the run's end, and not a failure."""
         self._end: End | None = None
         """How the run has ended, which ends the loop. It is the policy's last effect, unless ``_leaves_ranks``."""
         self._leaves_ranks = False
@@ -227,6 +225,9 @@ class Supervisor:
         self._state = RunState(run, history, saved, self._fleet, self._incarnations, self._log, self._clock)
         if not history.spawns:  # An adopted run has this evidence in its saved state.
             self._state.bad_hosts = {host.node: host for host in bad_hosts_before(run, folder, environment)}
+        # An operator's stop may have reached the launcher that this one replaces.
+        self._is_stop_requested = history.progress.stopped and self._state.policy.is_stopping
+        """Whether an operator, a signal or the deadline has begun the run's end, and not a failure."""
         self._attach_parts(folder, chaos)
 
     def _attach_parts(self, folder: Path, plan: Schedule | None) -> None:
