@@ -23,6 +23,7 @@ def recipe():
     config.checkpointer = CheckpointManager.Config(folder="checkpoints", interval={interval})
     config.training.steps = {steps}
     config.debug.seed = {seed}
+    config.metrics.enable_tensorboard = {has_curves}
     return config
 """
 DROPOUT = """
@@ -63,11 +64,13 @@ def verify(folder: Path, recipe: str, *options: str) -> tuple[int, str]:
 
 
 def test_torchtitan_with_a_constant_batch_is_safe_and_equals_the_stock_job(tmp_path):
-    status, verdict = verify(tmp_path, RECIPE.format(steps=36, interval=17, seed=1))
+    status, verdict = verify(tmp_path, RECIPE.format(steps=36, interval=17, seed=1, has_curves=False))
     assert status == 0 and verdict.startswith("Safe: the stock job has the same") and "weights" in verdict
 
 
 def test_a_rehearsal_names_the_step_from_which_an_unseeded_recipe_with_dropout_differs(tmp_path):
-    recipe = RECIPE.format(steps=100_000, interval=500, seed=None) + DROPOUT
+    recipe = RECIPE.format(steps=100_000, interval=500, seed=None, has_curves=True) + DROPOUT
     status, verdict = verify(tmp_path, recipe, "--rehearse")
     assert status == 7 and verdict.startswith("Not stock: step 6 is the first that differs")
+    runs = {file.parent for file in tmp_path.rglob("events.out.tfevents*")}
+    assert len(runs) == 1, "only the job itself is in TensorBoard, and not its stock job"

@@ -79,6 +79,11 @@ class Recorder:
         return RecorderSettings.of_process()
 
     @property
+    def is_rehearsed_stock_job(self) -> bool:
+        """Whether this is the stock job of a rehearsal, which uses the real job's folders and must leave nothing there."""
+        return bool(stock_group_size() and self.recorder_settings.port)
+
+    @property
     def is_noting(self) -> bool:
         """Whether the running step is compared. Nothing can be read while a CUDA graph is captured."""
         return self._note is not None and not (
@@ -104,7 +109,7 @@ class Recorder:
             self._planned_steps = settings[TOTAL_STEPS]
             if os.environ.get("RANK") == "0" and self._is_wanted(step):
                 channel.send(self.recorder_settings, settings=settings)
-        if stock_group_size() and self.recorder_settings.port:
+        if self.is_rehearsed_stock_job:
             framework.stop_saving(trainer)
         elif stock_group_size() and 0 < self.recorder_settings.last_step <= step:
             framework.stop_after_step(trainer)
@@ -140,7 +145,7 @@ class Recorder:
         self._losses = []
         self._seed_key = []
         self._note = StepNote(step, uuid.uuid4().hex) if self._is_wanted(step) else None
-        if stock_group_size() and self.recorder_settings.port:
+        if self.is_rehearsed_stock_job:
             self._time_stock_step()
 
     def _time_stock_step(self) -> None:
@@ -280,7 +285,7 @@ RECORDER = Recorder()
 
 
 def skip(*_: Any, **__: Any) -> None:
-    """Do nothing, in place of a trainer's method that would save."""
+    """Do nothing, in place of a method that would save."""
 
 
 def end_process(*_: Any, **__: Any) -> NoReturn:

@@ -37,6 +37,8 @@ _RECORDED = {
     "torch": "core.recording.loops",
     "torchft_plus.core.manager.manager": "core.recording.loops",
     "torchft_plus.core.reduce.accumulation_sums": "core.recording.loops",
+    "torch.utils.tensorboard.writer": "core.recording.curves",
+    "tensorboardX.writer": "core.recording.curves",
     "torchtitan.train": "titan.recording",
     "torchtitan.trainer": "titan.recording",
     "torchtitan.training_engine": "titan.recording",

@@ -490,6 +490,12 @@ LASTING_PATCHES = (
         ),
         marks="around() _watch_titan() save on_train_end",
     ),
+    Entry(
+        "In the stock job of a rehearsal, the `SummaryWriter` of torch and of tensorboardX writes no event file.",
+        if_wrong="The stock job's steps appear as a second run in TensorBoard.",
+        files="core/recording/curves.py",
+        marks="EventFileWriter",
+    ),
 )
 
 SCOPED_PATCHES = (

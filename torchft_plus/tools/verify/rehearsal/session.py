@@ -202,6 +202,7 @@ def _as_one_job(run: RunFile, folder: Path, recorder_settings: RecorderSettings)
         "launch.command": json.dumps(wrapped, ensure_ascii=False),
         "launch.expand_command": str(bool(launch.command) and launch.expand_command).lower(),
         f"launch.env.{VARIABLE}": recorder_settings.text(),
+        "launch.env.WANDB_MODE": "disabled",  # Its steps would be a second run, or the start of the real one.
         "launch.folder": escape(str(folder)),
         "launch.adopt": "false",
         "launch.copy_code": "false",
