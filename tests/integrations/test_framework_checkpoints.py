@@ -89,6 +89,22 @@ def make_trainer(manager, folder, steps):
     return Trainer(Model(), arguments, train_dataset=DATA, manager=manager)
 
 
+def test_trainers_gradient_norm_and_validation_loss_become_events(new_manager, tmp_path, monkeypatch):
+    manager, events = new_manager(), []
+    monkeypatch.setattr(manager.events, "emit", lambda kind, **fields: events.append((kind, fields)))
+    arguments = transformers.TrainingArguments(
+        tmp_path, use_cpu=True, max_steps=2, logging_steps=1, eval_strategy="steps", eval_steps=2
+    )
+    trainer = Trainer(Model(), arguments, train_dataset=DATA, eval_dataset=DATA[:8], manager=manager)
+    trainer.train()
+    first, second, evaluation, _ = trainer.state.log_history
+    assert [(kind, fields) for kind, fields in events if kind in ("metrics", "validated")] == [
+        ("metrics", {"step": 1, "grad_norm": first["grad_norm"]}),
+        ("metrics", {"step": 2, "grad_norm": second["grad_norm"]}),
+        ("validated", {"step": 2, "loss": evaluation["eval_loss"]}),
+    ]
+
+
 @pytest.fixture
 def output(new_manager, tmp_path):
     """An ``output_dir`` with the checkpoints of steps 2 and 4."""

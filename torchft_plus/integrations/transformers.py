@@ -555,6 +555,18 @@ class FaultTolerantMixin(HubUploads):
             self.state.epoch = self.callback_handler.epochs_done()
         self.state.global_step = step
 
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Log as ``Trainer.log`` does. The gradient norm and the validation loss also go to the dashboard."""
+        super().log(logs, *args, **kwargs)
+        if not (self.is_in_train and self._job.holds_state) or self._job.services.settings.group_rank:
+            return
+        step = self.state.global_step
+        # Reading a tensor would wait for the GPU, so only what Trainer has read already is passed on.
+        if isinstance(norm := logs.get("grad_norm"), float):
+            self.manager.events.emit("metrics", step=step, grad_norm=norm)
+        if isinstance(loss := logs.get("eval_loss"), float):
+            self.manager.events.emit("validated", step=step, loss=loss)
+
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate as ``Trainer.evaluate`` does. The loss is weighted by tokens as in the stock job."""
         with evaluating(self, self._job.groups):
