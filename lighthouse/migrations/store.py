@@ -9,8 +9,9 @@ from lighthouse.common.formats import FormatError
 _UPGRADES = {
     2: "ALTER TABLE job ADD COLUMN gone TEXT NOT NULL DEFAULT '[]'",
     3: "ALTER TABLE job ADD COLUMN finished TEXT NOT NULL DEFAULT 'null'",
+    4: "ALTER TABLE job ADD COLUMN offenders TEXT NOT NULL DEFAULT '[]'",
 }
-"""The statement that leads from each version to the next. Releases up to 0.4.0 wrote version 3."""
+"""The statement that leads from each version to the next. Releases up to 0.4.0 wrote version 3, and up to 0.7.0 version 4."""
 
 
 def upgrade(database: sqlite3.Connection, name: str, version: int, newest: int) -> None:

@@ -26,7 +26,7 @@ from lighthouse.core.interface import Record
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.election import KEY, RENEW_EVERY_S, WATCH_EVERY_S, Candidate, Claim, Holder, Offer
 from lighthouse.server.kv_store import AccessDenied, KeyValueStore
-from lighthouse.server.storage import StorageError, finished_in, finished_out
+from lighthouse.server.storage import StorageError, finished_in, finished_out, offenders_in, offenders_out
 
 logger = logging.getLogger(__name__)
 
@@ -176,6 +176,7 @@ class SharedStorage:
                 "ended": record.ended,
                 "gone": [(process.replica_id, process.incarnation, why) for process, why in record.gone],
                 "finished": finished_out(record.finished),
+                "offenders": offenders_out(record.offenders),
             }
         )
 
@@ -189,7 +190,9 @@ class SharedStorage:
             if fields["quorum"]:
                 quorum = wire.quorum_in(pb.Quorum.FromString(base64.b64decode(fields["quorum"])))
             gone = tuple((Process(name, incarnation), why) for name, incarnation, why in fields["gone"])
-            return Record(fields["epoch"], quorum, fields["ended"], gone, finished_in(fields.get("finished")))
+            finished = finished_in(fields.get("finished"))
+            offenders = offenders_in(fields.get("offenders", ()))
+            return Record(fields["epoch"], quorum, fields["ended"], gone, finished, offenders)
         except FormatError as error:
             raise StorageError(str(error)) from error
         except (wire.WireError, wire.DecodeError, ValueError, KeyError, TypeError, AttributeError) as error:

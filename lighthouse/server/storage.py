@@ -13,7 +13,8 @@ import json
 import logging
 import sqlite3
 import threading
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,7 +23,7 @@ from lighthouse.common.deadlines import STORE_S
 from lighthouse.common.formats import FormatError, check_format
 from lighthouse.common.messages import Process
 from lighthouse.common.user_state import state_folder
-from lighthouse.core.interface import FinishedRun, Record
+from lighthouse.core.interface import FinishedRun, Offender, Record
 from lighthouse.migrations.store import upgrade
 from lighthouse.pb import lighthouse_pb2 as pb
 from lighthouse.server.folder_lock import folder_lock, has_locks
@@ -31,8 +32,9 @@ logger = logging.getLogger(__name__)
 
 SLOW_STORE_S = 5.0
 """The wait for the store to open."""
-SCHEMA_VERSION = 4
+SCHEMA_VERSION = 5
 RESERVE_BYTES = 1 << 20
+_COLUMNS = ("epoch", "quorum", "ended", "gone", "finished", "offenders")
 
 
 class StorageError(RuntimeError):
@@ -163,7 +165,8 @@ class SqliteStorage:
         else:  # A new file has version 0.
             self._database.execute(
                 "CREATE TABLE IF NOT EXISTS job (job_id TEXT PRIMARY KEY, epoch INTEGER NOT NULL, quorum BLOB,"
-                " ended INTEGER NOT NULL, gone TEXT NOT NULL, finished TEXT NOT NULL DEFAULT 'null')"
+                " ended INTEGER NOT NULL, gone TEXT NOT NULL, finished TEXT NOT NULL DEFAULT 'null',"
+                " offenders TEXT NOT NULL DEFAULT '[]')"
             )
         self._database.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         self._database.execute("COMMIT")
@@ -212,34 +215,37 @@ class SqliteStorage:
     def _read(self, job_id: str) -> tuple[tuple[object, ...], Record | None]:
         """Return the job's columns, and the record that they encode."""
         try:
-            row = self._row("SELECT epoch, quorum, ended, gone, finished FROM job WHERE job_id = ?", job_id)
+            row = self._row(f"SELECT {', '.join(_COLUMNS)} FROM job WHERE job_id = ?", job_id)
             if row is None:
                 return (), None
-            epoch, quorum_bytes, ended, gone_json, finished_json = row
+            epoch, quorum_bytes, ended, gone_json, finished_json, offenders_json = row
             quorum = pb.Quorum.FromString(quorum_bytes) if quorum_bytes is not None else None
             gone = tuple(
                 (Process(name, incarnation), why) for name, incarnation, why in json.loads(gone_json)
             )
             q_last = wire.quorum_in(quorum) if quorum is not None else None
-            return row, Record(epoch, q_last, bool(ended), gone, finished_in(json.loads(finished_json)))
+            finished = finished_in(json.loads(finished_json))
+            offenders = offenders_in(json.loads(offenders_json))
+            return row, Record(epoch, q_last, bool(ended), gone, finished, offenders)
         except (sqlite3.Error, wire.WireError, wire.DecodeError, ValueError, TypeError) as error:
             raise StorageError(f"the store {self._path} cannot be read: {error}") from error
 
     def _write(self, job_id: str, record: Record, expected: tuple[object, ...]) -> bool:
         """Write if the job's first columns have the ``expected`` values. Without any, the job must be new."""
-        names = ("epoch", "quorum", "ended", "gone", "finished")[: len(expected)]
-        condition = " AND ".join(f"{name} IS ?" for name in names)
+        condition = " AND ".join(f"{name} IS ?" for name in _COLUMNS[: len(expected)])
         quorum = wire.quorum_out(record.q_last).SerializeToString() if record.q_last is not None else None
         gone = json.dumps([(process.replica_id, process.incarnation, why) for process, why in record.gone])
-        values = (record.epoch, quorum, record.ended, gone, json.dumps(finished_out(record.finished)))
+        finished = json.dumps(finished_out(record.finished))
+        offenders = json.dumps(offenders_out(record.offenders))
+        values = (record.epoch, quorum, record.ended, gone, finished, offenders)
         try:
             if not expected:
                 return self._change(
-                    "INSERT OR IGNORE INTO job (job_id, epoch, quorum, ended, gone, finished) VALUES (?, ?, ?, ?, ?, ?)",
+                    f"INSERT OR IGNORE INTO job (job_id, {', '.join(_COLUMNS)}) VALUES (?{', ?' * len(_COLUMNS)})",
                     (job_id, *values),
                 )
             return self._change(
-                f"UPDATE job SET epoch = ?, quorum = ?, ended = ?, gone = ?, finished = ? WHERE job_id = ? AND {condition}",
+                f"UPDATE job SET {', '.join(f'{name} = ?' for name in _COLUMNS)} WHERE job_id = ? AND {condition}",
                 (*values, job_id, *expected),
             )
         except sqlite3.Error as error:
@@ -272,6 +278,17 @@ def finished_in(value: Any) -> FinishedRun | None:
     quorum_id, step, missed = value
     attempts = {launch: int(attempt) for launch, attempt in dict[str, Any](missed).items()}
     return FinishedRun(int(quorum_id), int(step), attempts)
+
+
+def offenders_out(offenders: Sequence[Offender]) -> object:
+    """Return ``Record.offenders`` as a value for JSON."""
+    return [asdict(offender) for offender in offenders]
+
+
+def offenders_in(value: Any) -> tuple[Offender, ...]:
+    """Decode the result of ``offenders_out``. Raises TypeError."""
+    decoded = (Offender(**fields) for fields in value)
+    return tuple(replace(one, partners=tuple(one.partners)) for one in decoded)
 
 
 def default_path(port: int) -> Path:

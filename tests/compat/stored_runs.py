@@ -6,6 +6,7 @@ The summary.json and report.json that the release computed are the oracles for i
 """
 
 import contextlib
+import dataclasses
 import gzip
 import json
 import re
@@ -22,7 +23,7 @@ from unittest import mock
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from lighthouse.common.messages import Head, Member, Process, Quorum
-from lighthouse.core.interface import FinishedRun, Record
+from lighthouse.core.interface import FinishedRun, Offender, Record
 from lighthouse.server import election, kv_store
 from lighthouse.server.shared_storage import SharedStorage
 from lighthouse.server.storage import SqliteStorage
@@ -164,16 +165,22 @@ def write_leases(target):
     (target / "lighthouse-leases.json").write_text(anonymous(json.dumps(objects, indent=1), target) + "\n")
 
 
+def record_with_offender():
+    """Return the record that the releases since 0.8.0 have stored."""
+    offender = Offender("d", "0123456789abcdef", 3, ("a", "b"), True, True, 600_000)
+    return dataclasses.replace(record_of(QUORUM_ID, FINISHED), offenders=(offender,))
+
+
 def write_stores(target):
     with tempfile.TemporaryDirectory() as scratch:
         store = SqliteStorage(path := Path(scratch, "store"))
-        assert store.store("job", None, record_of(QUORUM_ID, FINISHED))
+        assert store.store("job", None, record_with_offender())
         store.close()
         with contextlib.closing(sqlite3.connect(path)) as database:
             database.execute("VACUUM")  # The free pages hold a MiB of random bytes, which reserve disk space.
         (target / "lighthouse.sqlite.gz").write_bytes(gzip.compress(path.read_bytes(), mtime=0))
     register = OneRegister("")
-    assert SharedStorage(register, "etcd").store("job", None, record_of(QUORUM_ID, FINISHED))
+    assert SharedStorage(register, "etcd").store("job", None, record_with_offender())
     (target / "lighthouse-etcd-record.json").write_text(anonymous(register.value, scratch))
 
 

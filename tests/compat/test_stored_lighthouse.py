@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from stored_runs import FINISHED, OFFER, QUORUM_ID, OneRegister, leases_in, record_of
+from stored_runs import FINISHED, OFFER, QUORUM_ID, OneRegister, leases_in, record_of, record_with_offender
 from support.releases import stored_since
 
 from lighthouse.server import election
@@ -13,7 +13,8 @@ from lighthouse.server.shared_storage import RECORD_FORMAT, SharedStorage
 from lighthouse.server.storage import SqliteStorage, StorageError
 
 FIXTURES = Path(__file__).with_name("fixtures")
-WITH_FIXED_ID = [(release, QUORUM_ID) for release in stored_since("0.2.0")]
+WITH_FIXED_ID = [(release, QUORUM_ID) for release in stored_since("0.2.0")[:6]]
+"""The releases 0.2.0 to 0.7.0, which stored no offenders."""
 
 
 @pytest.mark.parametrize(
@@ -35,6 +36,17 @@ def test_the_etcd_record_of_a_release_loads_completely(release, quorum_id):
     assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_of(
         quorum_id, FINISHED if release in stored_since("0.5.0") else None
     )
+
+
+@pytest.mark.parametrize("release", sorted({"0.8.0", *stored_since("0.7.0")[1:]}))
+def test_the_stores_of_a_release_keep_its_offenders(tmp_path, release):
+    path = tmp_path / "store"
+    path.write_bytes(gzip.decompress((FIXTURES / release / "lighthouse.sqlite.gz").read_bytes()))
+    store = SqliteStorage(path)
+    assert store.load("job") == record_with_offender()
+    store.close()
+    stored = (FIXTURES / release / "lighthouse-etcd-record.json").read_text()
+    assert SharedStorage(OneRegister(stored), "etcd").load("job") == record_with_offender()
 
 
 @pytest.mark.parametrize("release", stored_since("0.7.0"))

@@ -87,7 +87,7 @@ def test_a_store_of_another_version_is_refused(tmp_path: Path) -> None:
     database = sqlite3.connect(path)
     database.execute("PRAGMA user_version = 7")
     database.close()
-    with pytest.raises(StorageError, match=r"has format version 7, .* up to 4"):
+    with pytest.raises(StorageError, match=r"has format version 7, .* up to 5"):
         SqliteStorage(path)
 
 
