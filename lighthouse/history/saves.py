@@ -133,7 +133,7 @@ class Saves:
             return False
         step, name = key
         later = (other for (at, other), one in self._saves.items() if at > step and one.written)
-        return save.best or not any(save.periodic or _series_of(other) == _series_of(name) for other in later)
+        return save.best or not any(save.periodic or series_of(other) == series_of(name) for other in later)
 
     @property
     def are_all_replaced(self) -> bool:
@@ -169,5 +169,6 @@ class Saves:
         ]
 
 
-def _series_of(name: str) -> str:
+def series_of(name: str) -> str:
+    """Return what the names of saves that replace one another have in common."""
     return re.sub(r"\d+", "", name)

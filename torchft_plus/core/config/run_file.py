@@ -162,6 +162,8 @@ class Launch:
 
     Even busy groups are killed ``stop_grace_s`` later, plus ``busy_timeout_ms`` with ``checkpoint_on_sigterm``.
     """
+    alert_command: tuple[str, ...] = ()
+    """A command that gets JSON on its standard input when the run has ended or needs a person."""
     stop_grace_s: float = number(15.0, 0, above=True)
     """Seconds between SIGTERM and SIGKILL when the run is stopped."""
     gpus_per_rank: int = number(0, 0)
@@ -555,7 +557,7 @@ def read_document(path: Path, text: str | None = None) -> dict[str, Any]:
     return document
 
 
-_COMMANDS = ("command", "stock_command", "ssh_command", "host_check", "notice_command")
+_COMMANDS = ("command", "stock_command", "ssh_command", "host_check", "notice_command", "alert_command")
 _NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
 
 
@@ -664,6 +666,8 @@ def _check_launch(run: RunFile, has_lighthouse_table: bool) -> RunFile:
         run = replace(run, launch=replace(run.launch, http_bind=""))
     table = run.fault_tolerance
     launch = run.launch
+    if launch.alert_command and (not launch.alert_command[0] or "\0" in "".join(launch.alert_command)):
+        raise ConfigError('launch.alert_command is not a command: write it as ["program", "argument", ...].')
     binds = {"lighthouse.bind": run.lighthouse.bind, "launch.http_bind": launch.http_bind}
     for name, bind in (
         binds | {"lighthouse.http_bind": run.lighthouse.http_bind.removesuffix("off")}

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from lighthouse.common.addresses import IN_FILE
-from torchft_plus.core.config import Launch, RunFile
+from torchft_plus.core.config import ConfigError, Launch, RunFile
 from torchft_plus.core.config.autosave_location import escape_autosave, expand_autosave
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.unused_keys import SET_BY_LAUNCHER
@@ -64,6 +64,15 @@ def _expand_command(words: Sequence[str], paths: Expander, key: str) -> tuple[st
                 # A -c after a script is an argument of that script.
                 command[place] = paths.if_path(word, key)
     return tuple(command)
+
+
+def alert_command_of(run: RunFile, environment: Mapping[str, str]) -> tuple[str, ...]:
+    """Return ``launch.alert_command``. A path that cannot be expanded stays as written, because it must not end a run."""
+    paths = Expander({**environment, **run.launch.env}, elsewhere=True)
+    try:
+        return _expand_command(run.launch.alert_command, paths, "launch.alert_command")
+    except ConfigError:
+        return run.launch.alert_command
 
 
 def for_agent(run: RunFile, environment: Mapping[str, str], autosave: str = "") -> RunFile:

@@ -31,6 +31,8 @@ from lighthouse.history.suspects import LINK_TESTS, failing_ranks
 from lighthouse.tools import ADDRESS_FILE, JOB_FILE
 from torchft_plus.core.config import RunFile
 from torchft_plus.core.launch import deadlines, lasting_differences, launch_record
+from torchft_plus.core.launch.alerts.command import AlertCommand
+from torchft_plus.core.launch.alerts.watch import AlertWatch
 from torchft_plus.core.launch.backends.choice import make_fleet
 from torchft_plus.core.launch.clock import LoopClock
 from torchft_plus.core.launch.cluster.backup_sweeper import BackupSweeper
@@ -142,6 +144,7 @@ class Supervisor:
         chaos: The faults to inject. Defaults to those of the run file.
         is_stock_job: The program is not meant to create a Manager.
         run_id: The result of ``run_id.of_launch``, or the one that an earlier launcher of this launch has logged.
+        alerts: Is told what needs a person before the run's end.
 
     Raises:
         ConfigError: The run file's hosts cannot be obtained.
@@ -158,6 +161,7 @@ class Supervisor:
         chaos: Schedule | None = None,
         is_stock_job: bool = False,
         run_id: str = "",
+        alerts: AlertCommand | None = None,
     ) -> None:
         history = backlog.history
         self._history = history
@@ -229,6 +233,9 @@ class Supervisor:
         self._is_stop_requested = history.progress.stopped and self._state.policy.is_stopping
         """Whether an operator, a signal or the deadline has begun the run's end, and not a failure."""
         self._attach_parts(folder, chaos)
+        self._alerts: AlertWatch | None = None
+        if alerts is not None and alerts.is_set:
+            self._alerts = AlertWatch(run, history, self._state.policy, alerts)
 
     def _attach_parts(self, folder: Path, plan: Schedule | None) -> None:
         """Create the parts that watch the run or act on it. They reach the policy only through ``_decide``."""
@@ -477,6 +484,8 @@ class Supervisor:
         self._hosts.checks.tick(now_s)
         self._stacks.tick(now_s)
         self._sweeper.tick(now_s)
+        if self._alerts is not None:
+            self._alerts.tick(now_s)
         self._take_orders(now_s)
         self._scaler.watch_slow(now_s)
         self._hosts.provision(now_s)
@@ -672,6 +681,8 @@ class Supervisor:
         self._scaler.slow_watch.feed(event)
         self._stacks.feed(event, now_s)
         self._observer.show_event(event)
+        if self._alerts is not None:
+            self._alerts.feed(event)
         if self._updater is not None:
             self._updater.feed(event)
         if self._recorder is not None:

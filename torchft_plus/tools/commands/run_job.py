@@ -18,6 +18,7 @@ from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.config.secret_arguments import with_values
 from torchft_plus.core.launch import run_id
+from torchft_plus.core.launch.alerts.command import AFTER_STATUS_75, NEVER, NEXT_LAUNCH_VARIABLE
 from torchft_plus.core.launch.display.view import standard_console
 from torchft_plus.core.launch.events.event_folder import read_history
 from torchft_plus.core.launch.late_signals import noting_stop_signals
@@ -92,6 +93,7 @@ def _train_in_tries(run: RunFile, environment: Mapping[str, str], console: Conso
 
     def train_in(folder: Path) -> Verdict:
         launch = replace(run.launch, folder=escape(str(folder)))
+        variables[NEXT_LAUNCH_VARIABLE] = NEVER if folder == folders[-1] else AFTER_STATUS_75
         return train(replace(run, launch=launch), variables, console)
 
     with noting_stop_signals() as stop_signals:

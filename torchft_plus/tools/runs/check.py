@@ -21,7 +21,7 @@ from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.run_file import NO_FILE
 from torchft_plus.core.config.urls import local_path
 from torchft_plus.core.device.environment import VISIBLE, has_gpu_driver, slice_devices
-from torchft_plus.core.launch.run_paths import for_launcher
+from torchft_plus.core.launch.run_paths import alert_command_of, for_launcher
 from torchft_plus.core.launch.updates import versions
 from torchft_plus.core.launch.updates.program import entry_point, option_without_path
 
@@ -69,7 +69,7 @@ def check(
                 raise
             warnings.append(f"the run cannot start unless its hosts have what this machine lacks: {error}")
         _check_options(run)
-        warnings += _missing_script(run) + _check_events(run)
+        warnings += _missing_script(run) + _missing_alert_command(run) + _check_events(run)
         if thorough:
             warnings += _preview_autosave(run)
         if run.launch.is_local:
@@ -264,6 +264,16 @@ def _missing_script(run: RunFile) -> list[str]:
     if script is None or os.path.exists(script) or shutil.which(script, path=run.launch.env.get("PATH")):
         return []
     return [f"launch.command names {script}, which does not exist (paths are relative to {os.getcwd()})"]
+
+
+def _missing_alert_command(run: RunFile) -> list[str]:
+    """Only warn, because a run is worth more than its alerts."""
+    try:
+        if command := alert_command_of(run, os.environ):
+            _check_command("launch.alert_command", command, run.launch.env, is_local=True)
+    except ConfigError as error:
+        return [f"this machine can send no alerts: {error}"]
+    return []
 
 
 def _is_own_interpreter(program: str, path: str | None) -> bool:

@@ -12,6 +12,7 @@ from lighthouse.common.command_line import complain
 from lighthouse.common.exit_status import TRY_AGAIN
 from lighthouse.common.kubernetes import RUN_UID, RUN_VARIABLE
 from torchft_plus.core.config import ConfigError
+from torchft_plus.core.launch.alerts.command import AFTER_STATUS_75, NEVER, NEXT_LAUNCH_VARIABLE
 from torchft_plus.core.launch.backends.kubernetes_run import KubernetesRun
 from torchft_plus.core.launch.late_signals import noting_stop_signals
 from torchft_plus.core.launch.launch_record import CONTINUES_VARIABLE
@@ -67,6 +68,7 @@ def _conduct(
         if number > 1 and not adopts:
             logger.warning("The run starts again on new pods (retry %d of %d).", number - 1, _MAX_RETRIES)
             run.replace_hosts()
+        variables[NEXT_LAUNCH_VARIABLE] = AFTER_STATUS_75 if number <= _MAX_RETRIES else NEVER
         with with_variables(variables), noting_stop_signals() as stop_signals:
             status = _try(run, [*others, _FOLDER + folder], conduct, adopts, is_last=number > _MAX_RETRIES)
             signals = stop_signals()

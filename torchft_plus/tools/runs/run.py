@@ -8,6 +8,7 @@ import json
 import os
 import pkgutil
 import secrets
+import signal
 import stat
 import string
 import time
@@ -34,6 +35,14 @@ from torchft_plus.core.config.backends import BACKENDS, BackendTraits
 from torchft_plus.core.config.front_ends import TORCHTITAN
 from torchft_plus.core.config.paths import escape
 from torchft_plus.core.launch import deadlines, launch_record, open_mounts, run_id
+from torchft_plus.core.launch.alerts.command import (
+    AFTER_STATUS_75,
+    BY_PARENT,
+    COMMAND_S,
+    NEXT_LAUNCH_VARIABLE,
+    AlertCommand,
+)
+from torchft_plus.core.launch.alerts.messages import end_alert
 from torchft_plus.core.launch.cluster.exit_cause import ends_with_our_message
 from torchft_plus.core.launch.display.launcher_page import LauncherPage
 from torchft_plus.core.launch.display.view import View
@@ -147,10 +156,37 @@ def make_security(run: RunFile, folder: Path, environment: Mapping[str, str]) ->
 
 
 def train(run_file: RunFile, environment: Mapping[str, str], console: Console) -> Verdict:
-    """Like ``supervise``, but return the verdict."""
-    folder = folder_of(for_launcher(run_file, environment))
-    run_file = replace(run_file, launch=replace(run_file.launch, folder=escape(str(folder))))
-    return verdict_of(supervise(run_file, environment, console, may_be_restart=True), folder)
+    """Like ``supervise``, but send the run's alerts, and return the verdict."""
+    alerts = AlertCommand(run_file, environment)
+    next_launch = environment.get(NEXT_LAUNCH_VARIABLE, "")
+    ending = None
+    try:
+        folder = folder_of(for_launcher(run_file, environment))
+        alerts.folder = str(folder)
+        run_file = replace(run_file, launch=replace(run_file.launch, folder=escape(str(folder))))
+        summary = supervise(run_file, environment, console, may_be_restart=True, alerts=alerts)
+        verdict = verdict_of(summary, folder)
+        continues = _continues(verdict.exit_code, next_launch, run_file.launch.is_local)
+        ending = end_alert(verdict.exit_code, verdict.summary, verdict.message, continues)
+        return verdict
+    except RunEnded:  # An earlier launcher has reported that.
+        raise
+    except Exception as error:
+        status = ExitCode.REFUSED if isinstance(error, ConfigError) else ExitCode.NOT_FINISHED
+        ending = end_alert(int(status), {}, str(error), None if run_file.launch.cluster.adopt else False)
+        raise
+    finally:
+        if ending is not None and next_launch != BY_PARENT and not alerts.is_handed_over:
+            alerts.send(ending)
+        alerts.finish(0.0 if next_launch == BY_PARENT else COMMAND_S)
+
+
+def _continues(status: int, next_launch: str, is_local: bool) -> bool | None:
+    """Return whether another launch follows this exit status, or None if that is up to a scheduler."""
+    if next_launch:
+        return next_launch == AFTER_STATUS_75 and status == ExitCode.TRY_AGAIN
+    is_preempted = not is_local and status - 128 in (signal.SIGTERM, signal.SIGUSR1)
+    return None if is_preempted or status == ExitCode.TRY_AGAIN else False
 
 
 def launch(
@@ -181,12 +217,13 @@ def supervise(
     *,
     is_stock_job: bool = False,
     may_be_restart: bool = False,
+    alerts: AlertCommand | None = None,
 ) -> Summary | None:
     """Run a run file to its end and display it. Return the summary, or None if the Lighthouse did not start.
 
     ``chaos`` replaces the file's faults, and leaves the verdict to the caller. With ``is_stock_job`` the program is not
     meant to create a Manager, so nothing is said about its steps. With ``may_be_restart`` the launch may continue an
-    earlier one of the same submission, which a trial never does.
+    earlier one of the same submission, which a trial never does. ``alerts`` is told what needs a person before the end.
 
     Raises:
         ConfigError: The run file or the machine is unfit. Nothing was started.
@@ -229,7 +266,7 @@ def supervise(
         else:
             own_id = run_id.of_launch(run_file, environment) if may_be_restart else ""
         supervisor = Supervisor(
-            run_file, folder, environment, view, security, backlog, chaos, is_stock_job, own_id
+            run_file, folder, environment, view, security, backlog, chaos, is_stock_job, own_id, alerts
         )
     except ConfigError:
         if view.page is not None:
@@ -259,6 +296,8 @@ def supervise(
     except LighthouseFailed as error:
         console.print(Text(str(error)), soft_wrap=True)
         return None
+    if alerts is not None:
+        alerts.is_handed_over = outcome.is_handed_over
     may_continue = CHAIN_VARIABLE in environment and not outcome.summary.finished
     may_continue |= run_file.launch.copy_code and outcome.summary.exit_code == ExitCode.TRY_AGAIN
     if not (outcome.is_handed_over or may_continue):

@@ -15,13 +15,18 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from lighthouse.common import ownership, strict_paths
+from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.command_line import PROGRAM
+from lighthouse.common.deadlines import LOG_CLOSE_S
 from torchft_plus.core.config import ConfigError, RunFile, secret_arguments
 from torchft_plus.core.config.options import DEFAULT_AUTOSAVE_VARIABLE
 from torchft_plus.core.config.paths import Expander, escape
 from torchft_plus.core.launch import launch_record
+from torchft_plus.core.launch.alerts.command import BY_PARENT, COMMAND_S, NEXT_LAUNCH_VARIABLE, AlertCommand
+from torchft_plus.core.launch.alerts.messages import end_alert
 from torchft_plus.core.launch.backends.slurm_nodes import STARTED
 from torchft_plus.core.launch.host.process import dying_with_parent
 from torchft_plus.core.process import launch_file
@@ -29,6 +34,8 @@ from torchft_plus.tools.commands import chain
 from torchft_plus.tools.commands.batch import decisions
 
 _POLL_S = 0.2
+_LAST_ALERT_S = 10.0
+"""The wait for ``launch.alert_command`` in a job that SLURM is about to end. At most half of its remaining time is used."""
 _PACKAGE = ("-m", "torchft_plus")
 
 
@@ -102,6 +109,8 @@ class Launches:
         self._child_saves = False
         self._is_child_told = False
         self._used: list[Path] = []
+        self._alerted = 0
+        """How many of them an alert has covered."""
         self._list = self.folder / f"launches-{self._chain}"
         """Has the name of each run folder of the chain."""
         self._of_updates: list[str] = []
@@ -109,6 +118,7 @@ class Launches:
         if os.environ.get(decisions.SUCCESSION_VARIABLE) == decisions.Start(self._chain, 0).succession:
             with contextlib.suppress(OSError):  # SLURM reuses the IDs of jobs.
                 ownership.remove_own(self._list, within=self.folder)
+        os.environ[NEXT_LAUNCH_VARIABLE] = BY_PARENT
         self._continue_last_launch()
         for number in (signal.SIGTERM, signal.SIGUSR1):
             signal.signal(number, self.end_job)
@@ -189,6 +199,39 @@ class Launches:
                 self._used.append(summary.parent)
                 return status
         return None
+
+    def alert(self, status: int, continues: bool, reason: str = "") -> None:
+        """Run ``launch.alert_command`` for the end of a launch, or of a job that has had none.
+
+        Args:
+            status: the exit status.
+            continues: whether this job provides for another launch. After SIGTERM, SLURM may do so itself.
+            reason: why it has ended, if no launcher has left a summary.
+        """
+        try:
+            run = self.load()
+        except ValueError:  # Only a valid run file names a command.
+            return
+        if run.launch.rehearse or not run.launch.alert_command:
+            return
+        command = AlertCommand(run, os.environ)
+        summary: dict[str, Any] = {}
+        if len(self._used) > self._alerted:
+            self._alerted = len(self._used)
+            command.folder = str(self._used[-1])
+            reading = start_reading((self._used[-1] / "summary.json").read_bytes)
+            with contextlib.suppress(OSError, ValueError):
+                summary = json.loads(reading.result()) if ends_within(reading, LOG_CLOSE_S) else {}
+        is_up_to_slurm = not continues and self.signal == signal.SIGTERM and not summary.get("finished")
+        command.send(
+            end_alert(
+                status, summary, reason or "see the job's output", None if is_up_to_slurm else continues
+            )
+        )
+        end = os.environ.get("SLURM_JOB_END_TIME", "")
+        left_s = int(end) - time.time() if end.isdecimal() else 0.0
+        last_s = min(_LAST_ALERT_S, left_s / 2) if left_s > 0 else _LAST_ALERT_S
+        command.finish(last_s if self.signal else COMMAND_S)
 
     def next_link(self) -> dict[str, str]:
         """Return the variables of the job that follows the time limit, or nothing if the chain ends."""

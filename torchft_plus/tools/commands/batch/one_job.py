@@ -116,9 +116,11 @@ def main(words: list[str]) -> None:
         status = _launch(launches, nodes, options.name)
         remove_orders(nodes)
         variables = launches.next_link() if status == decisions.OUT_OF_TIME else {}
-        if status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry():
+        is_retried = status == TRY_AGAIN and launches.signal != signal.SIGTERM and launches.take_retry()
+        if is_retried:
             with contextlib.suppress(OSError):
                 ownership.write_own(nodes / "retry", "")
+        launches.alert(status, continues=is_retried or bool(variables))  # The result ends this step.
         _report(nodes, " ".join([str(status), *(f"{name}={value}" for name, value in variables.items())]))
 
 

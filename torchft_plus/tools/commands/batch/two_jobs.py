@@ -42,9 +42,35 @@ class _BatchJob:
         self._refusal = ""
         self._waits_for = ""
         """SLURM's last reason for keeping the hosts job in the queue."""
+        self._status: int | None = None
+        """The exit status of the launch that the next job continues."""
+        self._sequel = Next.END
+        self._reason = ""
+        """Why this job has ended without a launch."""
 
     def run(self) -> int:
-        """Return the job's exit status. Raises ConfigError."""
+        """Return the job's exit status."""
+        try:
+            status = self._conduct()
+        except ConfigError as error:
+            status = self._fail(str(error))
+        is_continued = self._sequel is not Next.END
+        self._launches.alert(status if self._status is None else self._status, is_continued, self._reason)
+        if self._sequel is Next.REQUEUE:  # This ends the job, so it follows the alert.
+            try:
+                self._hosts.insist("scontrol", "requeue", self._options.job)
+            except ConfigError as error:
+                self._launches.alert(self._fail(str(error)), False, str(error))
+                return FAILED
+        return status
+
+    def _fail(self, reason: str) -> int:
+        say(reason)
+        self._reason = reason
+        return FAILED
+
+    def _conduct(self) -> int:
+        """Launch the run, and return the job's exit status. Raises ConfigError."""
         job = self._hosts.find()
         if job is not None and (status := self._verdict(job)) is not None:
             self._hosts.release()  # The batch job was requeued after its launcher had ended.
@@ -75,13 +101,15 @@ class _BatchJob:
             match decisions.after_launch(status, self._launches.signal, has_lost_nodes, is_preempted):
                 case Next.REQUEST_NODES:
                     say("the groups' nodes have been taken away, and are requested again.")
+                    self._launches.alert(status, continues=True)
                 case Next.REQUEUE:
-                    self._hosts.insist("scontrol", "requeue", self._options.job)
+                    self._sequel = Next.REQUEUE
                     return status
                 case Next.RETRY if self._launches.take_retry():
-                    self._hosts.insist("scontrol", "requeue", self._options.job)
+                    self._sequel = Next.REQUEUE
                     return status
                 case Next.CHAIN if variables := self._launches.next_link():
+                    self._status = status
                     return self._submit(variables | {"TORCHFT_PLUS_WAITS": "0"})
                 case _:
                     return status
@@ -126,26 +154,25 @@ class _BatchJob:
         if self._launches.signal == signal.SIGTERM:
             return decisions.TERMINATED
         if self._refusal:
-            say(f"{self._refusal}.")
-            return FAILED
+            return self._fail(f"{self._refusal}.")
         if not self._launches.signal:
-            say(
+            return self._fail(
                 "SLURM has not granted the groups' nodes: see its message above, and check --for-hosts. If they would"
                 f" include the launcher's node {self._own_node}, {decisions.ONE_JOB_ADVICE}."
             )
-            return FAILED
         waits = int(os.environ.get("TORCHFT_PLUS_WAITS", "0")) + 1
         if waits >= decisions.MAX_WAITS:
-            say(
+            return self._fail(
                 f"{waits} jobs in a row reached their time limit while they waited for nodes: request fewer nodes, or"
                 f" {decisions.ONE_JOB_ADVICE}."
             )
-            return FAILED
         waited_s = time.monotonic() - self._began_s
         longer = decisions.longer_limit(waited_s, self._options.warning_s, self._options.minutes)
         say(
             f"this job reached its time limit while it waited for nodes, and submits itself again with {longer}."
         )
+        self._status = decisions.OUT_OF_TIME
+        self._reason = "its job has reached the time limit while it waited for nodes"
         return self._submit({"TORCHFT_PLUS_WAITS": str(waits), "TORCHFT_PLUS_LONGER": longer})
 
     def _train(self, job: Job) -> int:
@@ -185,9 +212,11 @@ class _BatchJob:
         if longer := os.environ.get("TORCHFT_PLUS_LONGER"):
             with contextlib.suppress(ConfigError):  # The cluster may refuse a longer time limit.
                 say(self._hosts.ask(*sbatch, *longer.split(), self._options.script))
+                self._sequel = Next.CHAIN
                 return GOOD
         os.environ["TORCHFT_PLUS_LONGER"] = ""
         say(self._hosts.ask(*sbatch, self._options.script))
+        self._sequel = Next.CHAIN
         return GOOD
 
 

@@ -1,0 +1,1 @@
+"""Runs ``launch.alert_command`` when a run needs a person."""
