@@ -282,7 +282,7 @@ def test_a_tool_names_the_variable_that_is_wrong_or_conflicts(command, monkeypat
 
 
 @pytest.mark.parametrize(
-    "command", ["status", "top", "report", "dashboard", "stacks", "stop", "scale 2", "mark-dead a"]
+    "command", ["status", "top", "report", "dashboard", "stacks", "save", "stop", "scale 2", "mark-dead a"]
 )
 def test_a_command_addresses_the_job_of_the_variable_unless_it_has_a_flag_or_a_folder(command, monkeypatch):
     export(monkeypatch, variables(["job_id"]))

@@ -37,6 +37,7 @@ WITH_ADDRESS = [
     "drain replica_0",
     "mark-dead replica_0",
     "scale 2",
+    "save",
     "stop",
 ]
 Refusal = Callable[..., str]
