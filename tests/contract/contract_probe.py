@@ -90,6 +90,17 @@ class Actions:
         words = ["drain", os.environ["REPLICA_ID"], "--yes", "--address", str(self._probe.folder / "run")]
         subprocess.run([sys.executable, "-m", "torchft_plus", *words], check=True, timeout=60)
 
+    def ask_for_save(self):
+        """Start ``torchft-plus save``, and wait until this group has its order."""
+        folder = self._probe.folder
+        script = '"$0" -m torchft_plus save run >save.txt 2>save.err; echo $? >save.status'
+        subprocess.Popen(["sh", "-c", script, sys.executable], cwd=folder, start_new_session=True)
+        wait_until(lambda: self._probe.manager._runtime.control_thread.save_orders)
+
+    def await_save(self):
+        wait_until((self._probe.folder / "save.status").exists)
+        self.copy_output()
+
     def notice(self):
         """Needs a ``launch.notice_command`` that prints this file."""
         (self._probe.folder / f"notice.host_{self._probe.group}").write_text("500")
