@@ -13,7 +13,7 @@ Entry = Mapping[str, Any]
 _ROWS = 10
 _FAILURE_ROWS = 20
 """The causes share this many lines for single failures."""
-_MESSAGE_CHARACTERS = 300
+_MESSAGE_CHARACTERS = 600
 
 
 def goodput_line(label: str, report: Entry) -> str:

@@ -30,7 +30,7 @@ function trainingTotals(training) {
     "Goodput": percent(training.goodput),
     "Failures": count(training.failures.length),
     "GPU hours": number(training.gpu_hours),
-    "Not useful": number(training.lost_gpu_hours),
+    "GPU hours not useful": number(training.lost_gpu_hours),
   };
   const items = Object.entries(figures).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value)));
   const points = training.launches.filter((launch) => launch.steps).flatMap((launch) => [
@@ -84,7 +84,8 @@ function hostTable({ hosts, causes }) {
 function trainingAccount({ account_s: account }) {
   const total = Object.values(account).reduce((sum, seconds) => sum + seconds, 0) || 1;
   const rows = Object.entries(account).map(([cause, s]) => row([cause, duration(s), percent(s / total), bar(0, s / total)]));
-  return element("table", {}, ...tableParts(["Spent on", "Time", "Share", "Bar"], rows));
+  const table = element("table", {}, ...tableParts(["Spent on", "Time", "Share", "Bar"], rows));
+  return element("div", { class: "scrolls", tabindex: 0, role: "region", "aria-label": "Table of the training's time" }, table);
 }
 
 // For a single launch, the rest of the page has the totals.
