@@ -210,6 +210,8 @@ class QuorumRequest:
 
     position: Position
     leaving: bool = False
+    least_groups: int = 0
+    """The number of groups that a step needs, once the loop has proved flat (rule M13). Until then the hello's applies."""
 
 
 @dataclass(frozen=True, slots=True)

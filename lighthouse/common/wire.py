@@ -143,7 +143,9 @@ def encode_up(message: SessionUp) -> bytes:
             )
         case QuorumRequest():
             quorum_request = pb.QuorumRequest(
-                position=position_out(message.position), leaving=message.leaving
+                position=position_out(message.position),
+                leaving=message.leaving,
+                least_groups=message.least_groups,
             )
             up = pb.SessionUp(quorum_request=quorum_request)
         case Heartbeat():
@@ -181,7 +183,10 @@ def decode_up(data: bytes) -> SessionUp:
         case "open":
             return _open_in(up.open)
         case "quorum_request":
-            return QuorumRequest(_position_in(up.quorum_request, "quorum_request"), up.quorum_request.leaving)
+            request = up.quorum_request
+            return QuorumRequest(
+                _position_in(request, "quorum_request"), request.leaving, request.least_groups
+            )
         case "heartbeat":
             return Heartbeat(_progress_in(up.heartbeat.progress, "heartbeat.progress"), up.heartbeat.quiet)
         case "fault":

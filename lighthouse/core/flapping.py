@@ -186,11 +186,10 @@ class Flapping:
         if accusation is None or accusation.peer not in plan.members:
             return plan
         peer = accusation.peer
-        if peer.replica_id in self._roster.successors:  # It is being replaced, perhaps on other hosts.
-            return plan
         members = tuple(other for other in plan.members if other is not peer)
         holders = plan.holders - {peer.process}
-        if not holders:
+        if not holders or peer.replica_id in self._roster.successors:
+            self._patrol.stop()  # It would end one quorum after another, while the others fetch the state.
             return plan
         self._breaks = []
         self._offenders.charge(peer, accusation.breaks, accusation.partners, accusation.is_proven)

@@ -76,7 +76,9 @@ class _Standstill:
 
 def least_groups(roster: Roster, peers: Iterable[Peer]) -> int:
     """Return the size of the smallest quorum in which the Lighthouse and all ``peers`` allow a step."""
-    wanted = (peer.link_tests.least_groups for peer in peers if peer.link_tests is not None)
+    wanted = (
+        max(peer.link_tests.least_groups, peer.least_groups) for peer in peers if peer.link_tests is not None
+    )
     return max([roster.config.min_replicas, *wanted])
 
 

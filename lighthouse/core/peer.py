@@ -94,6 +94,8 @@ class Peer:
     link_tests: LinkTestInfo | None = None
     # See ``Hello``.
     starting_groups: int = 0
+    # See ``QuorumRequest``. It outlasts the request.
+    least_groups: int = 0
     # While it is evicted: the members that its last probe reached (rule L8).
     reached: frozenset[Process] = frozenset()
     # The members that its last probe could not reach. Kept so that the same result is announced only once.

@@ -345,6 +345,7 @@ class QuorumCore:
         if not self._roster.counts(peer):
             peer.requested_ms = self._timer.now_ms  # A repeated request does not restart the timer.
         peer.request = request
+        peer.least_groups = request.least_groups
         self._detector.on_position(peer, request.position)
         self._record_report(peer, None)
         if request.leaving and peer.phase == FINISHED:

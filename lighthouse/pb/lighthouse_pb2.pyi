@@ -157,12 +157,14 @@ class LinkTestInfo(_message.Message):
     def __init__(self, least_groups: _Optional[int] = ..., give_up_ms: _Optional[int] = ..., hosts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class QuorumRequest(_message.Message):
-    __slots__ = ("position", "leaving")
+    __slots__ = ("position", "leaving", "least_groups")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    LEAST_GROUPS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     leaving: bool
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., leaving: bool = ...) -> None: ...
+    least_groups: int
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., leaving: bool = ..., least_groups: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("progress", "quiet")

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from core_driver import Driver, name_of
 
-from lighthouse.common.messages import INJECTED_FAILURE, Fault, Head, LinkTestInfo, Position
+from lighthouse.common.messages import INJECTED_FAILURE, Fault, Head, LinkTestInfo, Position, QuorumRequest
 
 MINUTE_MS = 60_000
 STEP_MS = 7_000
@@ -162,6 +162,15 @@ def test_a_group_that_the_run_needs_is_named_but_not_left_out():
     assert all(len(quorum.members) == 4 for quorum in run.driver.quorums)
     assert run.suspects() == run.suspects(proven=True, others_hold_state=True) == {"c"}
     assert max(event["broken_quorums"] for event in run.events("suspect")) > 1
+
+
+def test_a_probation_ends_when_a_loop_turns_out_to_need_every_group():
+    run = on_probation()
+    run.cuts = nic()
+    position = Position(run.driver.quorum.id, run.head, in_sync=True)
+    for name in "cabd":
+        run.driver.up(name, QuorumRequest(position, least_groups=4))
+    assert not run.out
 
 
 def test_the_last_holder_of_the_state_is_not_left_out():

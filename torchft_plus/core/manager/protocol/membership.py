@@ -153,7 +153,13 @@ class Membership:
     def request(self) -> None:
         """Ask for a quorum. A request states the position, so it may be repeated."""
         self.requested = True
-        self._out.add(SendToLighthouse(QuorumRequest(self.position(), self._liveness.leaving)))
+        self._out.add(SendToLighthouse(self.quorum_request()))
+
+    def quorum_request(self) -> QuorumRequest:
+        """Return the request for the present position."""
+        has_begun_to_wait = self.batch.wait and not self.group.batch.wait
+        least_groups = self.batch.shards if has_begun_to_wait else 0
+        return QuorumRequest(self.position(), self._liveness.leaving, least_groups)
 
     def update_request(self) -> None:
         """Resend an outstanding quorum request, after the position has changed."""

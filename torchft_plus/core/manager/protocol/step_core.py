@@ -29,7 +29,6 @@ from lighthouse.common.messages import (
     Position,
     Progress,
     Quorum,
-    QuorumRequest,
     Up,
     Vote,
 )
@@ -124,8 +123,7 @@ class StepCore:
             predecessor=group.predecessor,
             link_tests=group.link_test_info(self.timeouts.timeout_ms),
         )
-        request = QuorumRequest(hello.position, self._liveness.leaving)
-        return [hello, request] if self._member.requested else [hello]
+        return [hello, self._member.quorum_request()] if self._member.requested else [hello]
 
     def position(self) -> Position:
         """Return the position to report in a hello or quorum request."""
