@@ -35,6 +35,7 @@ nav:
       - updates.md
       - restarts.md
       - hangs.md
+      - bad-data.md
       - fault-injection.md
       - troubleshooting.md
   - Other trainers:
