@@ -26,7 +26,7 @@ FAILED_AUDIT = 79
 NOT_REPRODUCIBLE = 80
 """The restarted group's updates differ from those of the others, which continue. Another restart would not help."""
 BAD_DATA = 81
-"""A batch has failed in a second group, or again in the only one that can read it. The last step is saved."""
+"""A batch has failed in a second group, or again in the only one that can read it."""
 
 
 def end_now(message: str, status: int = TRY_AGAIN) -> NoReturn:

@@ -19,6 +19,8 @@ OUT, FAULT = Path(sys.argv[1]), os.environ["FAULT"]
 def read_sample():
     if FAULT == "raise":
         raise KeyError("a bad sample")
+    if FAULT == "outage":
+        raise ConnectionError("the sample's server is down")
     if FAULT == "hang":
         time.sleep(1000)
 

@@ -333,3 +333,33 @@ def test_a_stop_within_a_step_of_accelerate_is_autosaved(new_manager, monkeypatc
     steps, resumed = train("stopped")
     assert steps == STEPS - 7
     torch.testing.assert_close(resumed, train("whole")[1], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("train", "batch"),
+    [
+        (with_trainer, "constant"),
+        (with_lightning, "constant"),
+        (with_trainer, "wait"),
+        (with_lightning, "wait"),
+    ],
+)
+@pytest.mark.variants(ci=2)
+def test_skipped_data_stays_skipped_in_a_resumed_job(new_manager, monkeypatch, tmp_path, train, batch):
+    """The skipped steps 8 and 9 end one epoch and begin the next. Only the checkpoint tells the second job of them."""
+
+    def batches_of(manager, stops_in=0):
+        model = finding_in(Model(), manager, stops_in)
+        seen = []
+        model.net.register_forward_pre_hook(lambda net, inputs: seen.append(inputs[0].tolist()))
+        with pytest.raises(GracefulExit) if stops_in else ExitStack():
+            train(manager, model, batch)
+        return seen
+
+    whole = batches_of(new_manager())
+    shutil.rmtree(tmp_path / "out")
+    with monkeypatch.context() as patch:
+        patch.setenv("TORCHFT_PLUS_SKIP_DATA", "2,8-9")
+        before = batches_of(new_manager(), stops_in=6)[:5]
+    after = batches_of(new_manager())
+    assert (before + after)[:9] == [one for step, one in enumerate(whole, 1) if step not in (2, 8, 9)]

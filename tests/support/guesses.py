@@ -12,6 +12,12 @@ GUESSES = (
         marks="closures walk",
     ),
     Entry(
+        "The type and the text of an error show whether a row of the data could have caused it, or only a host or a server.",
+        if_wrong="An outage ends the run without the usual retries, or a bad row is retried and named only in the logs.",
+        files="core/manager/job/bad_batches.py",
+        marks="may_pass",
+    ),
+    Entry(
         "In the `train_step` of torchtitan's own trainer, a `to` that only names a GPU moves a batch or a token count,"
         " and need not wait for the device.",
         if_wrong="A copy that is missed only costs time. **A pinned batch that the step changed after its copy would be"

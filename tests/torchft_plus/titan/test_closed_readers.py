@@ -125,7 +125,7 @@ def test_loaders_that_the_script_keeps_stay_usable_with_the_workers_that_it_has_
 @pytest.mark.slow
 @either_kind
 def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, workers, options):
-    table = SimpleNamespace(reader_state_every=16, batching=SimpleNamespace(is_constant=True))
+    table = SimpleNamespace(skip_data="", reader_state_every=16, batching=SimpleNamespace(is_constant=True))
     virtual_group = VirtualGroup(1, 2)
     loaders = VirtualGroupLoaders(
         lambda _: StatefulDataLoader(Stream(), 2, **options),
@@ -135,7 +135,8 @@ def test_torchtitan_has_workers_only_for_the_shards_that_it_holds(manager, worke
     )
     context = SimpleNamespace(
         manager=manager,
-        cuts=SimpleNamespace(exist=False, at=lambda position: 0),
+        joined=None,
+        batches_per_step=1,
         plugin=SimpleNamespace(fault_tolerance=table),
         port=SimpleNamespace(
             loader=loaders.own,

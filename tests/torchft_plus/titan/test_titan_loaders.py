@@ -56,7 +56,7 @@ class Group:
     def __init__(self, index, states):
         virtual_group = VirtualGroup(index, 2)
         loaders = VirtualGroupLoaders(lambda _: Loader(), virtual_group, GroupPlace(0, 1, 1), stands_in=True)
-        table = SimpleNamespace(reader_state_every=16)
+        table = SimpleNamespace(reader_state_every=16, skip_data="")
         self.events = []
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append(fields))
         differences = SimpleNamespace(
@@ -66,7 +66,7 @@ class Group:
         self.context = SimpleNamespace(
             manager=SimpleNamespace(reader_states=states, positions={}, events=events, __job__=lambda: job),
             has_other_loader=False,
-            cuts=SimpleNamespace(exist=False, at=lambda position: 0),
+            batches_per_step=2,
             joined=None,
             plugin=SimpleNamespace(fault_tolerance=table),
             port=SimpleNamespace(

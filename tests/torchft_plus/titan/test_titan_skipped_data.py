@@ -41,7 +41,7 @@ def test_skips_accumulate_over_launches_with_and_without_the_key(job, mode):
     flags = (TWO, mode, saving(2))
     first = job.train(2, *flags, skipping("1,3-4,7"))
     assert [event["reservation"] for event in first.events("warning")][-1] == (
-        "the data of steps 1,3-4 was skipped"
+        "the run skips the data of steps 1,3-4,7"
     )
     assert job.train(4, *flags).batches == stock.batches[4:8]
     with pytest.raises(

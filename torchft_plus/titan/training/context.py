@@ -23,7 +23,6 @@ from torchft_plus.titan.training.accumulation import Accumulation
 from torchft_plus.titan.training.data import Batch, VirtualGroup
 from torchft_plus.titan.training.loaders import VirtualGroupLoaders
 from torchft_plus.titan.training.port import TrainerPort
-from torchft_plus.titan.training.skips import Cuts
 
 logger = logging.getLogger(__name__)
 
@@ -50,10 +49,6 @@ class Context:
     """The losses of the current step's micro-batches."""
     computed_step: int | None = None
     """The step of the last forward, or None if this process has started none."""
-    cuts: Cuts = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.cuts = Cuts(self)
 
     @property
     def manager(self) -> Manager:

@@ -19,6 +19,7 @@ from torchft_plus.titan.training.checkpoint import RESTART_DATA
 from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import Batch, CommittedBatches, VirtualGroup, lag_of
 from torchft_plus.titan.training.port import Loader
+from torchft_plus.titan.training.skips import Cuts
 
 
 class VirtualGroupReader:
@@ -40,6 +41,7 @@ class VirtualGroupReader:
         """Set with a constant batch, where even another augmentation of the same samples breaks the promise."""
         self._context = context
         self._loader = loader
+        self._cuts = Cuts(context)
         self.has_workers = bool(getattr(loader, "num_workers", 0))
         self._virtual_group = virtual_group
         self._identity = context.loaders.identity(virtual_group)
@@ -109,8 +111,7 @@ class VirtualGroupReader:
         return self.batches.is_at(position)
 
     def _known_cuts(self) -> tuple[bool, int]:
-        cuts = self._context.cuts
-        return cuts.exist, cuts.at(0)
+        return self._cuts.exist, self._cuts.at(0)
 
     def prepare(self, position: int) -> None:
         """Bring the loader to ``position`` on any thread, so that a later ``seek`` has only the rest to read."""
@@ -210,7 +211,7 @@ class VirtualGroupReader:
     def _one_pass(self, position: int) -> Generator[Iterator[Batch]]:
         """Open one pass over the loader. Like the stock trainer, this calls no ``set_epoch``."""
         self._follow(position)
-        cuts = self._context.cuts
+        cuts = self._cuts
         self._began_with = self._known_cuts()
         dropping = dropping_pass(self._loader, position, cuts.at, self._checked.row_failed)
         with dropping if cuts.exist else one_pass(self._loader) as batches:

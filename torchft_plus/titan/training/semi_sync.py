@@ -28,6 +28,7 @@ from torchft_plus.titan.training.fragments import plain_name, split
 from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.reader import VirtualGroupReader
+from torchft_plus.titan.training.skips import Cuts
 
 
 class Windows:
@@ -141,7 +142,7 @@ class Windows:
         register_rest(manager.state, self._port.model_parts)
         manager.state.register_values("titan", self._get, self._set)
         manager.add_reader(self._reader)
-        self._context.cuts.join()
+        Cuts(self._context).join()
 
     def _get(self) -> dict[str, Any]:
         return {"tokens": self._tokens}

@@ -5,16 +5,15 @@ Dropped batches have no position, so the readers' states and checks apply as if 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import cached_property
 
+from torchft_plus.core.config.skip_data import SkippedSteps
 from torchft_plus.core.manager.job.services import job_of
 from torchft_plus.core.manager.job.skipped_data import SETTING, SkippedData, wanted_by
 from torchft_plus.core.manager.record_encoding import cut_at, has_skips, with_cuts_from
 from torchft_plus.core.manager.settings import SettingsError
+from torchft_plus.titan.training.context import Context
 from torchft_plus.titan.training.data import lag_of
-
-if TYPE_CHECKING:
-    from torchft_plus.titan.training.context import Context
 
 
 class Cuts:
@@ -22,8 +21,10 @@ class Cuts:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._wanted = wanted_by(context.plugin.fault_tolerance.skip_data)
-        self._has_record = False
+
+    @cached_property
+    def _wanted(self) -> SkippedSteps:
+        return wanted_by(self._context.plugin.fault_tolerance.skip_data)
 
     def join(self) -> None:
         """Tell the Manager that the readers drop the skipped batches."""
@@ -40,14 +41,13 @@ class Cuts:
     def at(self, position: int) -> int:
         """Return how many batches a loader drops before the one at ``position``. Any thread."""
         context = self._context
-        if context.joined is not None and (self._has_record or job_of(context.joined).status.started):
+        if context.joined is not None and job_of(context.joined).parts.get(SkippedData).is_adopted:
             return cut_at(job_of(context.joined).record.values, position)
         # Until then only the first batch is read, as a placeholder or for a warm-up.
         return 0 if position else self._wanted.up_to(1).count * context.batches_per_step
 
     def _adopted(self) -> None:
         context = self._context
-        self._has_record = True
         names = [name for name in context.all_positions if name.isdecimal()]
         is_uneven = len({context.all_positions[name] for name in names}) > 1
         has_lag = any(lag_of(name, context.manager.reader_states) for name in names)

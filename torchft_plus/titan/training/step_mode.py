@@ -34,6 +34,7 @@ from torchft_plus.titan.training.metrics import FaultToleranceMetrics
 from torchft_plus.titan.training.optimizers import container_may_be_collective
 from torchft_plus.titan.training.reader import VirtualGroupReader
 from torchft_plus.titan.training.same_data import SameData
+from torchft_plus.titan.training.skips import Cuts
 from torchft_plus.titan.training.smaller_batches import TokenBudget, scaled_rates
 from torchft_plus.titan.training.split import LATE_COUNTS_REMEDY, WHOLE_BATCH_REMEDY
 from torchft_plus.titan.training.token_counts import TokenCounter
@@ -185,6 +186,7 @@ class GradientSteps:
         self._context = context
         self._port = context.port
         self._reader = reader
+        self._cuts = Cuts(context)
         self._outcome: StepOutcome | None = None
         """The result of the running attempt's vote. ``start`` clears it, so None means that the vote is still to come."""
         self._catching_up = False
@@ -254,7 +256,7 @@ class GradientSteps:
         job_of(manager).parts.add(self._losses)
         job_of(manager).parts.add(self._job_counts)
         self._join_data()
-        self._context.cuts.join()
+        self._cuts.join()
         if self._options.budget == "tokens":
             step_tokens = self._groups_of_full_step * port.accumulation_steps * port.micro_batch_tokens
             self._budget = TokenBudget(port.total_steps, step_tokens)
@@ -557,7 +559,7 @@ class GradientSteps:
         self._port.tokens = self._state.tokens
         self._state.keep_accumulation()
         if self.may_save():
-            self._context.cuts.step_ended()
+            self._cuts.step_ended()
         if self.counts and self._has_taken_late:
             self._report_unfollowed(
                 "the trainer's step has taken batches after its backward",

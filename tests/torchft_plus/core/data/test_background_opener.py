@@ -58,6 +58,7 @@ def test_a_shard_that_a_top_up_has_read_is_not_opened_again() -> None:
     job = MagicMock()
     job.step.calls = StepCalls(loop, MagicMock())
     job.settings.version = 0
+    job.parts.get.return_value.due = 0  # No data is skipped.
     manager.__job__ = lambda: job
     outcomes = iter([StepOutcome(Head(0, 0), top_up=(1,)), StepOutcome(Head(1, 1))])
     manager.finish_step = lambda *_: died.set() or next(outcomes)

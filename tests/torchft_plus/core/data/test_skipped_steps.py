@@ -87,7 +87,11 @@ IN_WORKER = (
     [
         (TypeError("TextInputSequence must be str"), False),
         (KeyError("timeout"), False),
-        (OSError("image file is truncated"), False),
+        (OSError('Caught OSError.\n  File "/lib/PIL/ImageFile.py"\nOSError: image file is truncated'), False),
+        (OSError("AWS Error SLOW_DOWN"), True),
+        (EOFError(), True),
+        (RuntimeError("Caught ClientError.\nbotocore.exceptions.ClientError: SlowDown"), True),
+        (ValueError('Caught ValueError.\n  File "/site-packages/s3fs/core.py"\nValueError: no answer'), True),
         (FileNotFoundError(errno.ENOENT, "No such file", "connection.jpg"), False),
         (RuntimeError("CUDA error: device-side assert triggered"), False),
         (RuntimeError(IN_WORKER + "stack expects each tensor to be equal size"), False),

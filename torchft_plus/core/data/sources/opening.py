@@ -21,6 +21,8 @@ logger = logging.getLogger(__name__)
 
 _FIRST_PAUSE_S = 0.25
 _MAX_DOUBLINGS = 7
+_BAD_ROW_S = 60.0
+"""The longest retries for an error that has just ended another group on its batch. Then it is taken for a bad row's."""
 _MISTAKES = (ManagerError, SettingsError, AssertionError, AttributeError, NotImplementedError, TypeError)
 """These would recur. Libraries report a failed download with nearly any other class."""
 
@@ -56,7 +58,7 @@ class Openings:
             except _MISTAKES:
                 raise
             except Exception as error:
-                if time.monotonic() - since_s >= self._patience_s() or self._has_peer_raised(error):
+                if time.monotonic() - since_s >= self._patience_s(error):
                     raise
                 failures += 1
                 self.report(error, failures)
@@ -70,12 +72,7 @@ class Openings:
         if failures == 1 and self._manager is not None:
             self._manager.events.emit("warning", text=text[:1000])
 
-    def _has_peer_raised(self, error: Exception) -> bool:
-        """Return whether ``error`` seems to be that of a bad row, which has just ended the group that this one stands in for."""
-        manager = self._manager
-        return manager is not None and job_of(manager).parts.get(BatchBlame).has_peer_raised(error)
-
-    def _patience_s(self) -> float:
+    def _patience_s(self, error: Exception) -> float:
         """Return how long to retry an opening.
 
         A process that has only just started or returned does not retry: it may lack its files, and the run does not need it.
@@ -86,4 +83,7 @@ class Openings:
         proof = job_of(manager).step.calls.proof
         if proof is not None and proof.repeats > 1:
             return 0.0
-        return job_of(manager).settings.busy_timeout_ms / 1000
+        patience_s = job_of(manager).settings.busy_timeout_ms / 1000
+        if job_of(manager).parts.get(BatchBlame).has_peer_raised(error):
+            return min(patience_s, _BAD_ROW_S)
+        return patience_s

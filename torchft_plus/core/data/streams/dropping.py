@@ -29,6 +29,7 @@ from torchft_plus.core.process.patching import replaced
 logger = logging.getLogger(__name__)
 
 _STUCK = "the loader's state does not advance beyond the row"
+_HAS_PASSED = "the row does not raise again, so another reader would drop other rows"
 
 
 @contextmanager
@@ -81,7 +82,7 @@ class _Failure:
         self._error: Exception | None = error
         self._in_worker = ExceptionWrapper(where="in a DataLoader worker")
         self._cause = cause_of(error)
-        self._may_pass = may_pass(error)
+        self._may_pass = obstacle == _HAS_PASSED or may_pass(error)
         self._obstacle = obstacle
         """Why the loader cannot continue, or an empty string."""
 
@@ -224,5 +225,9 @@ def _advance_grain(last: object) -> str:
                 iterator._map_parent[index]
             except Exception:  # noqa: BLE001 - This runs the user's processors.
                 index = min(index + 1, len(iterator._map_parent))
+            else:
+                has_lost_row = iterator._next_buffered_index - len(iterator._buffer) != index
+                if has_lost_row:
+                    return _HAS_PASSED
             iterator.set_state({"next_index": index})  # This also drops the rows that it has read ahead.
     return ""

@@ -103,6 +103,26 @@ LASTING_PATCHES = (
         marks="worker_init_fn",
     ),
     Entry(
+        "In a TorchTitan run with `skip_data`, a loader's fetchers return an error as a batch and restart a finished"
+        " generator, and Grain's indexed sources are moved past a row that raises.",
+        if_wrong="A skip would not get past such a row, and the run would stop there again.",
+        files="core/data/streams/dropping.py",
+        names=(
+            Names("torch._utils", has="ExceptionWrapper"),
+            Names("torch.utils.data.dataloader", has="_DatasetKind"),
+            Names("torch.utils.data.dataloader:_DatasetKind", has="create_fetcher"),
+            Names("torch.utils.data.dataloader:DataLoader", uses="worker_init_fn _iterator"),
+            Names("torch.utils.data.dataloader:_SingleProcessDataLoaderIter", uses="_dataset_fetcher"),
+            Names("torch.utils.data._utils.fetch:_IterableDatasetFetcher", has="fetch", uses="dataset_iter"),
+            Names("grain._src.python.dataset.dataset:DatasetIterator", uses="_parents"),
+            Names(
+                "grain._src.python.dataset.transformations.prefetch:PrefetchDatasetIterator",
+                uses="_map_parent _next_buffered_index _buffer",
+            ),
+        ),
+        marks="walk",
+    ),
+    Entry(
         "The shuffle stage of a Hugging Face stream is replaced by one with the same order and an exact state. It"
         " first tests itself against the installed library.",
         if_wrong="The stock stage stays, and a recovery reads the stream again to find its place.",

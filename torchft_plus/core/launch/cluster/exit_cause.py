@@ -41,7 +41,7 @@ def _end_of_explanation(lines: Sequence[str], status: int) -> int:
         is_exception = in_traceback and bool(line[:1].strip())  # It is the first line without an indent.
         is_our_message = line.startswith(_OURS) and status in _OUR_STATUSES
         if line.startswith("Traceback (most recent call last)"):
-            in_traceback = status in (1, exit_status.REFUSED)
+            in_traceback = status in (1, exit_status.REFUSED, exit_status.BAD_DATA)
         elif is_exception or is_our_message:
             # A wrapper only reports that its child has failed.
             is_explained = found < end and _FAILED_CHILD.match(line) is not None

@@ -5,8 +5,9 @@ The barrier service keeps a line for each process that has failed on a batch, so
 
 from __future__ import annotations
 
-import errno
 import re
+import tarfile
+import traceback
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -14,9 +15,13 @@ from typing import NamedTuple
 _PLACE = "torchft_plus_batch"
 _VERDICT = "torchft_plus_bad_data"
 _NETWORK_PACKAGES = (
-    *("aiobotocore", "aiohttp", "azure", "botocore", "gcsfs", "google", "grpc", "http", "httpcore", "httpx"),
-    *("huggingface_hub", "requests", "socket", "ssl", "urllib", "urllib3"),
+    "(aiobotocore|aiohttp|azure|botocore|gcsfs|grpc|http|httpcore|httpx|huggingface_hub|requests|s3fs|socket"
+    "|ssl|urllib3?)"
 )
+_IN_NETWORK_CODE = re.compile(
+    rf'(?m)^\s*File ".*(-packages|/python3\.\w+)/{_NETWORK_PACKAGES}[/.]|^{_NETWORK_PACKAGES}\.[\w.]+:'
+)
+"""Finds them in a traceback. torch passes on a worker's error as the text of one, often with another class."""
 _OF_HOSTS = re.compile(
     r"out of memory|allocate memory|bad_alloc|(CUDA|HIP|cuDNN) error|CUBLAS_STATUS|ECC error|NCCL|gloo"
     r"|DataLoader worker \(pid|shared memory|connection|timed out|timeout|unavailable",
@@ -101,20 +106,18 @@ def may_pass(error: BaseException) -> bool:
 
 
 def _may_pass(error: BaseException) -> bool:
-    if isinstance(error, MemoryError | ConnectionError | TimeoutError):
-        return True
-    if type(error).__module__.partition(".")[0] in _NETWORK_PACKAGES:
+    if isinstance(error, MemoryError | ConnectionError | TimeoutError | EOFError | tarfile.ReadError):
+        return True  # The last two are what a download gives if it is cut short.
+    text = "".join(traceback.format_exception(error, chain=False))
+    if _IN_NETWORK_CODE.search(text):
         return True
     if isinstance(error, OSError):
-        # A worker's error has its number only in the text. One sample's file may be missing or damaged.
-        number = re.search(r"\[Errno (\d+)\]", str(error))
-        if number is not None:
-            return int(number[1]) != errno.ENOENT
-    elif not isinstance(error, RuntimeError):
-        return False
-    # A worker's error includes its traceback, whose lines of code may have any word.
-    message = re.sub(r"(?m)^ .*", "", str(error))
-    return _BAD_INDEX not in message and _OF_HOSTS.search(message) is not None
+        # One sample's file may be missing or damaged.
+        return not (isinstance(error, FileNotFoundError) or "/PIL/" in text)
+    message = re.sub(
+        r"(?m)^ .*", "", str(error)
+    )  # The lines of code in a worker's traceback may have any word.
+    return isinstance(error, RuntimeError) and _BAD_INDEX not in message and bool(_OF_HOSTS.search(message))
 
 
 @contextmanager

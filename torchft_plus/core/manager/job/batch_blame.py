@@ -41,6 +41,12 @@ class BatchBlame(StepObserver):
         self.computing = None
         self.of_peers = ()
 
+    def note_peers(self, failures: Sequence[BatchFailure]) -> Sequence[BatchFailure]:
+        """Keep and return those of ``failures`` that concern the running step's data, which an earlier launch's may not."""
+        data_step = self._job.parts.get(SkippedData).steps.data_step(self._job.status.head.step + 1)
+        self.of_peers = [one for one in failures if one.data_step == data_step]
+        return self.of_peers
+
     def has_peer_raised(self, error: BaseException) -> bool:
         """Return whether this group has taken over a batch on which another has raised the same kind of error."""
         return any(one.error_type == bad_batches.type_of(error) for one in self.of_peers)
@@ -108,6 +114,8 @@ class BatchBlame(StepObserver):
             remedy = (
                 f"Repair that data and launch again. {SETTING} cannot skip it, because {skipped.obstacle}"
             )
+        if len(groups) == 1:
+            remedy = f"No other group could try it, so check the program too. {remedy}"
         cause = cause_of(error)
         text = f"in step {step}, the batch of {place} has failed {where}: {cause.removesuffix('.')}. {remedy}"
         logger.error("%s", text)

@@ -40,6 +40,8 @@ class SkippedData(StepObserver):
         """One for each reader that has called ``declare``."""
         self._is_unused = False
         """Whether the run is known to skip nothing. A loader asks for ``due`` many times in a step."""
+        self.is_adopted = False
+        """Whether ``adopt`` has been called."""
         self.on_adopted: Callable[[], None] = lambda: None
         """Called when ``adopt`` has completed the record, before any reader seeks."""
 
@@ -51,7 +53,7 @@ class SkippedData(StepObserver):
     @property
     def planned(self) -> SkippedSteps:
         """Like ``steps``, but before ``adopt`` it already includes those of the key."""
-        return self.steps if self._job.status.started else self.steps.union(*self._wanted.spans)
+        return self.steps if self.is_adopted else self.steps.union(*self._wanted.spans)
 
     def declare(self, obstacle: str = "") -> None:
         """Declare that a reader drops the skipped batches, or why it cannot. Call before ``adopt``."""
@@ -87,6 +89,7 @@ class SkippedData(StepObserver):
         """
         job = self._job
         steps = self.planned
+        self.is_adopted = True
         if problem := self._problem(steps):
             # A joiner's record is replaced by the run's, with which ``step_begins`` compares the key.
             if not job.group.from_leader(job.resuming.peers_hold_state):
@@ -133,7 +136,8 @@ class SkippedData(StepObserver):
         if not skipped or skipped == self._reported:
             return
         self._reported = skipped
-        cause = f"the data of step{'s' * (skipped.count > 1)} {skipped} was skipped"
+        # It names the coming steps too, so that all groups of a launch raise one and the same reservation.
+        cause = f"the run skips the data of step{'s' * (self.steps.count > 1)} {self.steps}"
         last_due, _ = list(skipped.schedule())[-1]
         text = f"{cause}. From step {last_due} on, add {skipped.count} to a step's number to name its data in {KEY}"
         self._job.events.warn(text, Reservation(Code.DATA_SKIPPED, cause))

@@ -95,7 +95,7 @@ class LastCopy(StepObserver):
         """Call on all ranks before a top-up. Only work in which a peer has raised is a risk, so a kill costs no save."""
         job = self._job
         quorum = job.status.quorum
-        if quorum is None:
+        if quorum is None or not self._savers():
             return
 
         def who_has_raised() -> tuple[bool, list[str]]:
@@ -103,7 +103,7 @@ class LastCopy(StepObserver):
             return answer.verdict is BarrierAction.FAILED, _lines_in(answer)
 
         has_peer_raised, lines = job.group.from_leader(who_has_raised)
-        failures = self._blame.of_peers = failures_in(lines)
+        failures = self._blame.note_peers(failures_in(lines))
         if may_end_all_holders(self._runtime.loop.core.batch.shards, quorum.contributors):
             saves = has_peer_raised and quorum.replica_rank == 0
         else:
