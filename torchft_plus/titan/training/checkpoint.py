@@ -14,13 +14,22 @@ from torch.distributed.checkpoint.stateful import Stateful
 from lighthouse.common.formats import check_format
 from torchft_plus.core.config import ConfigError
 from torchft_plus.core.manager.job.run_record import of_whole_run
-from torchft_plus.core.manager.record_encoding import RunValues, decode_positions, encode_positions
+from torchft_plus.core.manager.record_encoding import (
+    RunValues,
+    decode_positions,
+    encode_positions,
+    has_skips,
+    with_cuts_from,
+)
 from torchft_plus.core.process.typed_json import validated
 from torchft_plus.titan.training.outer_state import OuterState
 from torchft_plus.titan.training.port import CheckpointPort
 
-FORMAT = 1
-"""The format version of all our entries. It is inside the text of ``KEY``, because torch cannot load optional keys."""
+FORMAT = 2
+"""The format version of all our entries. It is inside the text of ``KEY``, because torch cannot load optional keys.
+
+Only a run that skips data writes 2, because an earlier release would read other batches at its positions.
+"""
 KEY = "torchft_plus"
 """Our entry in torchtitan's ``train_state``."""
 READERS = "reader_states_of_rank_"
@@ -65,7 +74,7 @@ class SavedHead:
 
     def without_data(self, virtual_ranks: int) -> SavedHead:
         """Return the head of a run that reads its data from the beginning. It keeps its seed."""
-        run_values = of_whole_run(self.run_values)
+        run_values = with_cuts_from(of_whole_run(self.run_values), 0, {})
         return replace(self, virtual_ranks=virtual_ranks, positions={}, run_values=run_values, norms={})
 
     def for_virtual_ranks(self, virtual_ranks: int) -> SavedHead:
@@ -97,7 +106,7 @@ class SavedHead:
     def to_text(self) -> str:
         """Serialize to one line of JSON, which a torch checkpoint stores under a single key whatever its fields are."""
         value: dict[str, Any] = {
-            "format_version": FORMAT,
+            "format_version": FORMAT if has_skips(self.run_values) else 1,
             "step": self.step,
             "quorum_id": self.quorum_id,
             "shares": self.virtual_ranks,  # The stored format's name for them.
