@@ -91,7 +91,7 @@ class Flapping:
         if tried in self._suspects:
             self._acquitted.add(tried)
             self._offenders.acquit(tried)
-        self._accusation = self._accusation or self._relapse(members, tried) or self._trial(members)
+        self._accusation = self._accusation or self._relapse(members, reporter, tried) or self._trial(members)
 
     def note_dropouts(self) -> None:
         """Record the members that the last quorum has lost, unless they are so many that the fault is not theirs."""
@@ -138,8 +138,8 @@ class Flapping:
             finding += "; either side may be at fault"
         return _Accusation(peer, max(len(self._breaks), 2), finding, is_proven, partners, catch.tests)
 
-    def _relapse(self, members: Sequence[Peer], tried: str) -> _Accusation | None:
-        """Accuse a member that has been on probation before."""
+    def _relapse(self, members: Sequence[Peer], reporter: str, tried: str) -> _Accusation | None:
+        """Accuse a member that has been on probation. The break may be unrelated, unless that member has reported it."""
         peer = self._offenders.last_to_return(members)
         offender = None if peer is None else self._offenders.of(peer)
         if peer is None or offender is None:
@@ -147,7 +147,8 @@ class Flapping:
         # The quorums held while it was out. That means something only if they had links.
         has_failed_trial = peer.replica_id == tried and len(members) > 2
         finding = "was in another quorum that broke after its return"
-        return _Accusation(peer, 1, finding, offender.is_proven or has_failed_trial, offender.partners)
+        is_proven = peer.replica_id == reporter and (offender.is_proven or has_failed_trial)
+        return _Accusation(peer, 1, finding, is_proven, offender.partners)
 
     def _trial(self, members: Sequence[Peer]) -> _Accusation | None:
         """Accuse the group that always reports first. It may only be the culprit's neighbor, so tests come first."""
@@ -196,9 +197,8 @@ class Flapping:
         suspect = Suspect(peer.process, accusation.partners, accusation.is_proven, finding=accusation.finding)
         self._suspects.add([(peer, suspect, accusation.tests)])
         if count_groups(members) < least_groups:
-            self._suspects.clear(
-                peer
-            )  # A launcher has seen the event, and moves the group if it has a spare.
+            # A launcher has seen the event, and moves the group if it has a spare.
+            self._suspects.clear(peer)
             self._patrol.stop()
             return plan
         if accusation.is_trial:

@@ -103,7 +103,7 @@ class Offender:
 
     replica_id: str
     machines: str
-    """A digest of the names of the machines on which it did so."""
+    """A digest of the address and the names of the machines on which it did so."""
     broken_quorums: int = 0
     partners: tuple[str, ...] = ()
     """The first few groups with which its link tests have failed."""

@@ -83,7 +83,7 @@ def least_groups(roster: Roster, peers: Iterable[Peer]) -> int:
 
 
 class LinkFaults:
-    """Reviews each planned quorum. Its memory does not survive a restart of the Lighthouse, which then searches again."""
+    """Reviews each planned quorum. A restarted Lighthouse knows only the ``Offenders``, and searches again."""
 
     def __init__(
         self, roster: Roster, tests: LinkTests, suspects: Suspects, flapping: Flapping, decisions: DecisionLog

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -104,9 +105,12 @@ class Offenders:
         # One failure without a proven culprit may have been anybody's.
         is_weak = not (offender.is_proven or offender.probation_ms)
         least_ms = (RECENT_TIMEOUTS if is_weak else MEMORY_TIMEOUTS) * self._timeout_ms
+        # ``probation_ms`` is already twice the probation that it has served.
         return self._roster.timer.now_ms - returned_ms > max(least_ms, 2 * offender.probation_ms)
 
 
 def _machines(peer: Peer) -> str:
     hosts = peer.link_tests.hosts if peer.link_tests is not None else ()
-    return hashlib.sha256("\n".join(hosts).encode()).hexdigest()[:16]
+    # A pod keeps its name on another node, but not its address.
+    address = re.sub(r":\d+(?=,|$)", "", peer.address)
+    return hashlib.sha256("\n".join([address, *hosts]).encode()).hexdigest()[:16]

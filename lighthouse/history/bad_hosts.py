@@ -10,6 +10,8 @@ from lighthouse.history.suspects import Suspects
 
 _DAY_S = 86_400.0
 _MOST_DAYS = 14
+_RELAPSE_S = 1_800.0
+"""A group that fails this soon after a move has taken the fault along, so its last host was not the cause."""
 LOGS = ("launcher", "lighthouse")
 """The event logs that hold the evidence."""
 LASTING_FAILURES = 2
@@ -61,7 +63,13 @@ class BadHosts:
             case "cleared" if self._suspects.concerns_group(event):
                 self._failing.pop(event.subject, None)
             case "moved" if event.fields.get("excluded"):
-                self._found |= self._evidence([event.text("left")], event, event.text("reason"))
+                evidence = self._evidence([event.text("left")], event, event.text("reason"))
+                self._left.setdefault(event.subject, {}).update(evidence)
+            case "exit" if event.subject in self._left and event.integer("status"):
+                left = self._left[event.subject].items()
+                self._left[event.subject] = {
+                    node: one for node, one in left if event.time - one.time > _RELAPSE_S
+                }
             case "host_check" if event.fields.get("passed"):
                 self._failing.pop(f"host {event.text('host')}", None)
             case "host_check":
@@ -73,7 +81,7 @@ class BadHosts:
     def current(self, now: float | None = None) -> list[BadHost]:
         """Return the machines that are not forgiven at ``now``, by default at the last event. The worst come first."""
         hosts = self._earlier | self._found
-        for failing in self._failing.values():
+        for failing in (*self._failing.values(), *self._left.values()):
             hosts |= failing
         remembered = [host for host in hosts.values() if not host.is_forgiven(now or self._time)]
         return sorted(remembered, key=lambda host: (-host.faults, -host.time))
@@ -85,11 +93,15 @@ class BadHosts:
         self._found: dict[str, BadHost] = {}
         self._failing: dict[str, dict[str, BadHost]] = {}
         """By group or host, the evidence that a passed test withdraws."""
+        self._left: dict[str, dict[str, BadHost]] = {}
+        """By group, the machines from which it was moved."""
 
     def _take_suspect(self, event: Event) -> None:
         suspect = self._suspects.current[event.subject]
         failures = event.integer("failures")
         if not (suspect.is_proven and failures) or event.subject in self._suspects.injected:
+            return
+        if len(suspect.nodes) > 1 and not suspect.ranks:  # Any one of them may be at fault.
             return
         if event.integer("broken_quorums") >= LASTING_FAILURES:
             self._found |= self._evidence(list(suspect.nodes), event, "keeps breaking quorums")

@@ -65,6 +65,8 @@ def found(*launches):
         ([suspect(broken_quorums=5, proven=False)], False),
         ([INJECTED, FLAPS], False),
         ([moved()], False),
+        ([moved(excluded=True), ("launcher", "exit", {"replica_id": "a", "status": 1})], False),
+        ([suspect(broken_quorums=4, ranks=[])], False),
         ([checked(False), checked(True)], False),
     ],
 )

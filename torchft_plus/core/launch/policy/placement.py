@@ -276,7 +276,7 @@ class Placement:
             return [Say(f"{group.replica_id} returns to its hosts, because the spares are no longer free.")]
         old = list(group.hosts)
         group.moved_for_speed = True
-        moves = [self._exchange(group, host, "is slow", now_ms, excluded=True) for host in old]
+        moves = [self._exchange(group, host, "is slow", now_ms, excluded=len(old) == 1) for host in old]
         for host in old:
             self._spares.exclude(host, now_ms)
         return [
@@ -290,8 +290,9 @@ class Placement:
         if not self.has_spare(now_ms, len(faulty)):
             return []
         effects: list[PolicyEffect] = []
+        is_singled_out = len(faulty) == 1 or len(faulty) < len(group.hosts)
         for old in faulty:
-            effects.append(self._exchange(group, old, "has a network fault", now_ms, excluded=True))
+            effects.append(self._exchange(group, old, "has a network fault", now_ms, excluded=is_singled_out))
             for_s = self._spares.exclude(old, now_ms) / 1000
             text = f"{old.label} is excluded for {for_s:g} s, and the group moves to {group.suspect.label}"
             effects.append(Say(f"{group.replica_id} has a network fault: {text}."))
