@@ -19,6 +19,8 @@ from lighthouse.history.units import first_few
 
 END_NOISE_S = 10.0
 """A run that ends this soon after it has lost its groups has only been shutting down."""
+_STOP_NOISE_S = 120.0
+"""The same for groups that were asked to leave. After a stop, the launcher still waits for workers and hosts."""
 _DEPARTURES = ("left", "end", "fatal", "crashed", "catching_up", "exit", "killing", "lost", "host")
 
 
@@ -44,6 +46,8 @@ class _Shortage:
     """Describes the shortage if some groups were still present."""
     is_intended: bool
     """The groups were finishing, or the run was being stopped."""
+    noise_s: float
+    """For how long after ``departed_at`` the run may only be shutting down."""
     failures: dict[str, Failure] = field(default_factory=dict[str, Failure])
     why_queued: str = ""
 
@@ -173,8 +177,10 @@ class Standstills:
             # An evaluation or a checkpoint before the groups' departure is no part of the standstill.
             since = event.time if self._was_working else self._last_commit.time
             too_few = f"only {present} of the {self._needed} groups that a step needs remained"
-            is_intended = self._is_ending or event.subject in self._asked_to_leave
-            self._shortage = _Shortage(since, event.time, too_few if present else "", is_intended)
+            noise_s = _STOP_NOISE_S if event.subject in self._asked_to_leave else END_NOISE_S
+            self._shortage = _Shortage(
+                since, event.time, too_few if present else "", self._is_ending, noise_s
+            )
             self._shortage.failures = self._absences.open_failures()
             self._shortage.why_queued = self._nodes.why_lacking(())
         if (shortage := self._shortage) is None:
@@ -226,7 +232,7 @@ class Standstills:
         shortage = self._shortage
         if time is None or shortage is None or self._last_commit is None:
             return []
-        if shortage.is_intended or time - shortage.departed_at <= END_NOISE_S:
+        if shortage.is_intended or time - shortage.departed_at <= shortage.noise_s:
             return []
         return [
             Standstill(self._last_commit.integer("step"), time - shortage.departed_at, _cause_of(shortage))

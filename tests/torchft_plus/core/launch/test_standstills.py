@@ -204,6 +204,12 @@ STOPPING = [event("launcher", 110.1, "stopping", replica_id=group) for group in 
 SLOW_SAVE = [event("a.0", 111.1, "left"), *leaves("b", 111.2), event("a.0", 400, "end", done=False)]
 
 
+def test_groups_that_were_asked_to_leave_and_find_no_hosts_are_a_standstill() -> None:
+    events = [*training(), *STOPPING, *steps(11, 11, 111), *SLOW_SAVE]
+    summary = summary_of(events, End(False, ""), steps_wanted=20, digests_expected=False, ended_at=4_000)
+    assert [(one.step, one.seconds) for one in summary.standstills] == [(11, 3_600)]
+
+
 def test_a_stop_does_not_excuse_the_standstill_before_it() -> None:
     events = [*training(needed=2), *is_killed("b", 110.1), event("launcher", 200, "stopping", replica_id="a")]
     assert [one.step for one in judge([*events, *leaves("a", 201)], finished=False).standstills] == [10]
@@ -216,7 +222,7 @@ def test_a_stop_does_not_excuse_the_standstill_before_it() -> None:
         ([event("launcher", 110.1, "stopping", replica_id="a"), *leaves("a", 111), *leaves("b", 111)], 900),
         ([event("a.0", 110.1, "ordered", order="stop"), *leaves("a", 111), *leaves("b", 111)], 900),
         ([*is_killed("a", 111), *is_killed("b", 111)], 115),
-        pytest.param([*STOPPING, *steps(11, 11, 111), *SLOW_SAVE], 900, id="a stop within a step"),
+        pytest.param([*STOPPING, *steps(11, 11, 111), *SLOW_SAVE], 460, id="a stop within a step"),
         pytest.param(SLOW_SAVE, 405, id="signals that reach only the groups"),
     ],
 )
