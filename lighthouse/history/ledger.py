@@ -175,7 +175,7 @@ class Ledger(RunHistory):
         for cost in account.costs:
             cost.failure = replace(cost.failure, step=unit.steps(cost.failure.step), moments=[])
         if self.record.unseen_events:
-            account.missing.append(f"lacks {count_of(self.record.unseen_events, 'event')}")
+            account.missing.append(f"could not log {count_of(self.record.unseen_events, 'event')}")
         return account
 
     def _close_tail(self) -> None:
@@ -222,7 +222,7 @@ class Ledger(RunHistory):
         if account.first_step is None:
             account.first_step = account.step = self._resumed_step(before)
         if before > account.step:
-            account.missing.append(f"lacks steps {account.step + 1} to {before}")
+            account.missing.append(f"has no logs of steps {account.step + 1} to {before}")
             spent = {UNKNOWN: sum(spent.values())}
         elif before < account.step:
             account.steps_lost += account.step - max(before, account.first_step)

@@ -10,7 +10,7 @@ from typing import Any
 
 from lighthouse.history.causes import NO_HOST, cause_of, grouped, host_counts, manner_without_group
 from lighthouse.history.charts import USEFUL
-from lighthouse.history.ledger import TAIL, UNKNOWN, Cost, LaunchAccount, charge
+from lighthouse.history.ledger import START, TAIL, UNKNOWN, Cost, LaunchAccount, charge
 
 BETWEEN = "between launches"
 LOST = "steps that were lost"
@@ -53,7 +53,7 @@ def training_of(launches: Sequence[Launch]) -> dict[str, Any]:
         "steps_committed": sum(account.steps_committed for account in trained),
         "steps_lost": sum(account.steps_lost for account in trained),
         "steps_rolled_back": sum(account.steps_rolled_back for account in trained),
-        "goodput": _goodput(seconds),
+        "goodput": goodput_of(seconds),
         "account_s": seconds,
         "gpu_hours": _hours(gpu_s),
         "lost_gpu_hours": _hours(gpu_s - sum(one.useful_gpu_s + one.unknown_gpu_s for one in trained)),
@@ -105,11 +105,12 @@ def _missing(launches: Sequence[Launch], first_steps: Sequence[int | None]) -> l
     """Return what the totals lack. Each text continues "Launch 3"."""
     ends = _unlogged_ends(launches, first_steps)
     first = next((index for index, step in enumerate(first_steps) if step is not None), None)
+    ids = {launch.id for launch in launches if launch.id}
     missing: list[dict[str, Any]] = []
     for index, launch in enumerate(launches):
         account = launch.account
         texts = [launch.why_unread] if account is None else list(account.missing)
-        if index == first and first_steps[index]:
+        if index == first and first_steps[index] and launch.continues not in ids:
             texts.append(
                 f"resumed from step {first_steps[index]}, and no record of earlier launches was found"
             )
@@ -121,7 +122,7 @@ def _missing(launches: Sequence[Launch], first_steps: Sequence[int | None]) -> l
             )
             texts.append(f"has no end: {why}")
         if index in ends:
-            texts.append(f"lacks steps {ends[index].start} to {ends[index][-1]}")
+            texts.append(f"has no logs of steps {ends[index].start} to {ends[index][-1]}")
         missing += [{"launch": index + 1, "text": text} for text in texts]
     return missing
 
@@ -174,8 +175,9 @@ def _seconds(launches: Sequence[Launch], first_steps: Sequence[int | None]) -> d
         totals[gap] += max(0.0, began - until)
         gap = UNKNOWN if launch.account is None or index in ends else BETWEEN
         overlap_s = max(0.0, until - began)
-        for cause, seconds in launch.account.seconds.items() if launch.account else ():
-            shared_s = 0.0 if cause == USEFUL else min(overlap_s, seconds)
+        spent = launch.account.seconds.items() if launch.account else ()
+        for cause, seconds in sorted(spent, key=lambda item: (item[0] != START, item[0] == USEFUL)):
+            shared_s = min(overlap_s, seconds)
             overlap_s -= shared_s
             totals[UNKNOWN if cause == TAIL and index in ends else cause] += seconds - shared_s
         until = max(until, _end_of(launch))
@@ -183,7 +185,8 @@ def _seconds(launches: Sequence[Launch], first_steps: Sequence[int | None]) -> d
     return {cause: round(seconds, 3) for cause, seconds in by_size if round(seconds, 3) > 0}
 
 
-def _goodput(seconds: Mapping[str, float]) -> float | None:
+def goodput_of(seconds: Mapping[str, float]) -> float | None:
+    """Return the useful share of the time that the logs cover."""
     known_s = sum(seconds.values()) - seconds.get(UNKNOWN, 0.0)
     return round(max(0.0, seconds.get(USEFUL, 0.0)) / known_s, 6) if known_s > 1e-6 else None
 
@@ -214,7 +217,7 @@ def _launch(launch: Launch, first_step: int | None, is_last: bool) -> dict[str, 
         "steps": None if first_step is None else account.step,
         "steps_lost": account.steps_lost,
         "steps_rolled_back": account.steps_rolled_back,
-        "goodput": _goodput(account.seconds),
+        "goodput": goodput_of(account.seconds),
         "gpu_hours": _hours(account.gpu_s),
         "failure_count": sum(not cost.is_of_communicator for cost in account.costs),
     }

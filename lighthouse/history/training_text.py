@@ -7,10 +7,12 @@ from typing import Any
 
 from lighthouse.history.causes import grouped
 from lighthouse.history.charts import USEFUL
+from lighthouse.history.training import BETWEEN, goodput_of
 from lighthouse.history.units import count_of, duration, first_few, number, percent, time_of_day
 
 Entry = Mapping[str, Any]
 _ROWS = 10
+_LIST_ROWS = 20
 _FAILURE_ROWS = 20
 """The causes share this many lines for single failures."""
 _MESSAGE_CHARACTERS = 600
@@ -60,14 +62,16 @@ def missing_lines(missing: Sequence[Entry]) -> list[str]:
 
 def _totals(training: Entry) -> list[str]:
     length = duration(training["time"] - training["began"])
+    running_s = {cause: s for cause, s in training["account_s"].items() if cause != BETWEEN}
     failures_cost = sum(cause["gpu_hours"] for cause in training["causes"])
     return [
         f"The whole training: {len(training['launches'])} launches in {length} since {time_of_day(training['began'])}.",
         f"It has reached step {training['steps']}. Of {count_of(training['steps_committed'], 'committed step')},"
         f" {training['steps_lost']} were lost and {training['steps_rolled_back']} rolled back.",
         goodput_line("Goodput of the training", training),
+        f"Goodput without the time between launches: {percent(goodput_of(running_s))}.",
         f"GPU hours: {number(training['gpu_hours'])}, of which {number(training['lost_gpu_hours'])} were not useful."
-        f" The failures cost {number(failures_cost)}.",
+        f" The failures cost {number(failures_cost)} GPU hours.",
     ]
 
 
@@ -151,18 +155,24 @@ def _exclusions(exclude: Entry) -> list[str]:
 
 
 def _changes(launches: Sequence[Entry]) -> list[str]:
-    return [
-        f"launch {index}: {_short(change)}"
-        for index, launch in enumerate(launches, 1)
-        for change in launch["changes"]
-    ]
+    """Return each change. If there are too many, return the last of each key, so that no key crowds out the others."""
+    changes = [(index, change) for index, one in enumerate(launches, 1) for change in one["changes"]]
+    if len(changes) <= _LIST_ROWS:
+        return [f"launch {index}: {_short(change)}" for index, change in changes]
+    lines: list[str] = []
+    by_key = grouped(changes, lambda one: one[1].partition(": ")[0])
+    for *earlier, (index, change) in sorted(by_key.values(), key=lambda alike: alike[-1][0]):
+        more = f" (and {count_of(len(earlier), 'earlier change')})" if earlier else ""
+        lines.append(f"launch {index}: {_short(change)}{more}")
+    return lines
 
 
 def _section(title: str, lines: Sequence[str]) -> list[str]:
     if not lines:
         return []
-    cut = f" (the last {_ROWS} of {len(lines)}; the HTML and the JSON have all)" if len(lines) > _ROWS else ""
-    return [f"{title}{cut}:", *(f"  {line}" for line in lines[-_ROWS:])]
+    if len(lines) > _LIST_ROWS:
+        title += f" (the last {_LIST_ROWS} of {len(lines)}; the HTML and the JSON have all)"
+    return [f"{title}:", *(f"  {line}" for line in lines[-_LIST_ROWS:])]
 
 
 def _rest(groups: Sequence[Entry], noun: str) -> list[str]:

@@ -114,6 +114,7 @@ def test_the_text_has_messages_times_data_and_settings(tmp_path, text_of, monkey
         lines = text_of(five_launches(tmp_path).checkpoints).splitlines()
     for line in (
         f"Launch 5 of 5, in {tmp_path / 'outputs/0005'}:",
+        "Goodput without the time between launches: 64.8 %.",
         "It has reached step 120. Of 159 committed steps, 9 were lost and 30 rolled back.",
         "    last message: OSError: [Errno 116] Stale file handle",
         "    2027-01-15 09:05:20 CET, launch 1, after step 30: g1 on n1, 30.0 s, 0.2667 GPU hours",
@@ -154,6 +155,16 @@ def test_a_rollback_that_is_itself_given_up_discards_its_own_steps(tmp_path, tot
     totals = totals_of(training.run_file)
     assert [one["steps_rolled_back"] for one in totals["launches"]] == [0, 10, 0]
     assert (totals["steps_committed"], totals["missing"]) == (70, [])
+
+
+def test_the_time_that_launches_share_is_counted_once(tmp_path, totals_of):
+    training = MadeUpTraining(tmp_path)
+    first = training.launch().train(20).save()
+    training.launch().train(60).end(0)
+    first.train(40).end(2)
+    totals = totals_of(training.run_file)
+    assert "between launches" not in totals["account_s"]
+    assert totals["time"] - totals["began"] == near(2 * START_S + 58 * STEP_S + QUEUE_S + END_S)
 
 
 def test_a_broken_communicator_is_a_cause_with_a_cost(tmp_path, totals_of):
@@ -207,8 +218,8 @@ def test_torn_and_rotated_logs_say_which_steps_they_lack(tmp_path, totals_of):
     totals = totals_of(training.run_file)
     assert missing(totals) == [
         "1 has unreadable lines in g0.0.jsonl, g1.0.jsonl, g2.0.jsonl, g3.0.jsonl",
-        "1 lacks steps 41 to 50",
-        "2 lacks steps 51 to 60",
+        "1 has no logs of steps 41 to 50",
+        "2 has no logs of steps 51 to 60",
     ]
     assert totals["account_s"]["not in the logs"] == near(20 * STEP_S + END_S + QUEUE_S + START_S)
     assert (totals["steps"], totals["steps_lost"], totals["steps_rolled_back"]) == (80, 0, 0)
@@ -292,7 +303,9 @@ def test_the_text_keeps_its_length_and_the_work_follows_the_logs(launches, tmp_p
         log.read_bytes().count(b"\n") for log in tmp_path.glob("outputs/*/events/*")
     )
     assert counts["launches"] == launches and counts["events", launches] <= counts["events", 3]
-    assert len(lines) < 130
+    assert len(lines) < 110
+    change = f"training.steps: {launches - 1} -> {launches} (and {launches - 1} earlier changes)"
+    assert f"  launch {launches}: {change}" in lines
     causes = [int(match[1]) for line in lines if (match := re.match(r"  (\d+) x .* GPU hours; hosts", line))]
     assert causes == [10 * launches // 3] * 3
 
