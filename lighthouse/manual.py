@@ -17,8 +17,8 @@ _PARTS = {
     " saving autosave large-models reinforcement-learning from-torchft",
     "Rules behind the guides": "reference/verification reference/torchtitan-plugin reference/batches reference/checkpoint-folders"
     " reference/communicators reference/launcher reference/slurm-jobs reference/kubernetes-objects"
-    " reference/lighthouse-service reference/reports reference/scaling-and-updates reference/restart-rules"
-    " reference/fault-detection reference/chaos",
+    " reference/lighthouse-service reference/reports reference/launches reference/scaling-and-updates"
+    " reference/restart-rules reference/fault-detection reference/chaos",
     "Reference": "configuration api reservations events deadlines limits toml-tables benchmarks benchmark-tables changelog",
     "Develop": "architecture protocol internals contributing",
 }

@@ -62,6 +62,7 @@ nav:
       - reference/kubernetes-objects.md
       - reference/lighthouse-service.md
       - reference/reports.md
+      - reference/launches.md
       - reference/scaling-and-updates.md
       - reference/restart-rules.md
       - reference/fault-detection.md
