@@ -30,7 +30,7 @@ _STATUSES = {
 """Those of docs/configuration.md, for each launch."""
 _DOUBTS = {"proof_untested", "proof_noisy", "proof_drifts", "proof_near", "proof_disputed"}
 _MEASURED = re.compile(r"memory/|time_metrics/|throughput|tflops|mfu")
-_OUR_FILES = re.compile(r"(.*/)?torchft_plus[^/]*")
+_OUR_FILES = re.compile(r"(.*/)?(torchft_plus[^/]*|\.torchft_plus/launches/[^/]*\.json)")
 
 
 @dataclass(frozen=True)

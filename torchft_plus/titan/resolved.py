@@ -13,6 +13,13 @@ import torch
 
 from torchft_plus.titan.config import TitanConfig
 
+_ADJUSTED = (
+    "checkpoint.folder",
+    "checkpointer.folder",
+    "comm.init_timeout_seconds",
+    "comm.train_timeout_seconds",
+)
+"""The plugin changes these if there are several groups, so they would differ after a change of size."""
 _MOST_DEPTH = 16
 _MOST_LISTED = 4
 """A longer list of components, such as the layers of a model, is recorded as one."""
@@ -20,7 +27,7 @@ _MOST_LISTED = 4
 
 def plain_config(config: Any, plugin: TitanConfig) -> dict[str, object]:
     """Return the config by its dotted keys, as it describes the whole job. Call before the trainer changes it."""
-    values = _flat(config, "", _MOST_DEPTH)
+    values = {key: value for key, value in _flat(config, "", _MOST_DEPTH).items() if key not in _ADJUSTED}
     for key in values.keys() & {"dump_folder", "job.dump_folder"}:
         values[key] = plugin.dump_folder
     for key in values.keys() & {"training.global_batch_size", "training.num_tokens_per_train_step"}:

@@ -1,7 +1,7 @@
 """Turns settings into flat texts that may be stored and printed: without secrets, and without what differs in every launch.
 
 A value under the name of a secret is dropped. Any other that might be a secret is replaced by a mark, which shows that it
-has changed. The mark has only 16 bits, so that it cannot confirm a guess. Pure.
+has changed. The mark is a digest of only 16 bits, which countless values share. Pure.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ _LIKE_A_SECRET = re.compile(
     r"[\s@]|[A-Za-z0-9]{20}|[0-9a-fA-F-]{32}|(?<![A-Za-z])(sk|pk|hf|gh[pousr]|glpat|xox.)[-_][\w-]{12}"
     r"|(?=[A-Za-z0-9/+]*[A-Z])(?=[A-Za-z0-9/+]*[0-9])[A-Za-z0-9/+]{40}"
 )
+_CAMEL_CASE = re.compile(r"(?<![\w/+-])[a-z]{0,12}([A-Z]{1,4}[a-z]{2,12}){2,}(?![\w/+-])")
 _NUMBER = re.compile(r"[-+]?(\d{1,15}(\.\d{0,20})?|\.\d{1,20})(e[-+]?\d{1,3})?", re.IGNORECASE | re.ASCII)
 _OF_THE_LAUNCH = re.compile(
     r"(^|[-_.])(port|bind|master.addr|(job|run|rdzv).?id|rdzv.endpoint|(replica|group).?(id|index|rank)|(local|node).rank"
@@ -68,6 +69,14 @@ class ShownSettings:
             is_secret = _SECRET_NAME.search(key) and value is not None and not isinstance(value, bool)
             name = ".".join(self._mark_if_doubtful(part.replace(" ", "_"), part) for part in key.split("."))
             self.values[name] = HIDDEN if is_secret else self._text(value, only_numbers)
+
+    def add_secret(self, key: str, value: object) -> None:
+        """Add only a mark for a value that counts as a secret, or for each entry of such a table."""
+        if isinstance(value, Mapping):
+            for name, entry in cast("Mapping[object, object]", value).items():
+                self.add_secret(f"{key}.{name}", entry)
+        else:
+            self.add(key, f"secret {value}", only_numbers=True)
 
     def add_arguments(self, arguments: Sequence[str]) -> None:
         """Add a script's arguments, by the names of their options."""
@@ -122,7 +131,8 @@ class ShownSettings:
 
     @staticmethod
     def _mark_if_doubtful(examined: str, text: str) -> str:
-        is_doubtful = _LIKE_A_SECRET.search(examined[: 4 * _MOST_CHARACTERS]) or not text.isprintable()
+        without_names = _CAMEL_CASE.sub("", examined[: 4 * _MOST_CHARACTERS])
+        is_doubtful = _LIKE_A_SECRET.search(without_names) or not text.isprintable()
         return _mark(text) if is_doubtful else text
 
 

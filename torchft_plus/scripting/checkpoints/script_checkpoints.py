@@ -501,6 +501,8 @@ class ScriptCheckpoints(StepObserver):
         self._resumed = (found.head, found.path)
         self._named = found.head if search.is_named else None
         job.parts.get(RehearsalGuard).named = self._named
+        if self._searched is None and not read_only:  # After a rollback, the saves go beside this checkpoint.
+            job.parts.get(LaunchNotes).folder = (place.storage, found.path.rsplit("/", 2)[0])
         self._rollback = None  # The checkpoint may hold that of an earlier launch.
         self._is_first = False
         self._writer.damaged.update(search.damaged)

@@ -129,9 +129,18 @@ def test_the_runs_of_a_sweep_share_only_the_launches_before_their_fork():
     base = saved("outputs/base", 10)
     shutil.copytree("saves", "b")
     a = saved("outputs/a1", 20, base=base)
+    assert names("b") == ["base"]
     saved("outputs/b1", 20, base=base, place="b")
     saved("outputs/a2", 30, base=a)
     assert (names("saves"), names("b")) == (["base", "a1", "a2"], ["base", "b1"])
+
+
+def test_branches_that_only_start_from_one_folder_stay_apart():
+    base = saved("outputs/base", 10)
+    for name in "ab":
+        branch = Launch(f"outputs/{name}").train(base)
+        branch.feed("saved", step=20, path=os.path.abspath(f"{name}/step-20"))
+    assert (names("saves"), names("b")) == (["base"], ["base", "b"])
 
 
 def test_runs_at_the_same_time_are_no_attempts_of_each_other():
@@ -238,6 +247,7 @@ def test_no_secret_of_the_run_file_is_stored():
     launch.train(place="s3://a:pl4nted@b/c").end()
     assert "pl4nted" not in Path("run", provenance.FILE).read_text()
     assert launch.recorder.launch.settings["--lr"] == "3"
+    assert "4711" not in Launch("run2", "--launch.env.D=4711").recorder.launch.settings["launch.env.D"]
 
 
 def test_a_starting_launcher_gets_the_likely_training_and_a_rehearsal_none():

@@ -73,6 +73,12 @@ def test_ordinary_settings_are_readable():
     }
 
 
+def test_the_name_of_a_class_is_no_secret():
+    assert shown("--scheduler LRSchedulersContainer.Config") == {
+        "--scheduler": "LRSchedulersContainer.Config"
+    }
+
+
 def test_a_doubtful_value_shows_its_change_and_a_new_token_shows_none():
     assert shown("--prompt 'a b'") != shown("--prompt 'a c'")
     assert shown("--token a") == shown("--token b")

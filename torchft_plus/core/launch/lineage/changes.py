@@ -35,8 +35,10 @@ def settings_of(run: RunFile, folder: str, environment: Mapping[str, str]) -> di
         for key, value in table.items():
             is_placement = name == "launch" and key in _PLACEMENT
             is_default = key == "autosave" and DEFAULT_AUTOSAVE_VARIABLE in environment
-            if not (is_placement or is_default or key == "command"):
-                shown.add(f"{name}.{key}", value, only_numbers=bool(_MAY_HOLD_SECRETS.fullmatch(key)))
+            if _MAY_HOLD_SECRETS.fullmatch(key):
+                shown.add_secret(f"{name}.{key}", value)
+            elif not (is_placement or is_default or key == "command"):
+                shown.add(f"{name}.{key}", value)
     for table, key, text in overrides:
         if (table, key, text) not in own:
             shown.add(f"{table}.{key}" if table else key, True if text is None else text)

@@ -23,6 +23,7 @@ from torchft_plus.core.process.command import digest
 from torchft_plus.core.process.provenance import Provenance
 from torchft_plus.core.process.shown_settings import without_credentials
 from torchft_plus.core.process.typed_json import validated
+from torchft_plus.core.process.verify_orders import AUTOSAVE
 
 _MOST_PLACES = 8
 
@@ -84,9 +85,7 @@ class LaunchRecorder:
         elif event.kind == "autosaving" and event.fields.get("named"):
             self._add_place(event.text("folder"))
         elif event.kind == "saved" and event.fields.get("resumable", True):
-            self._update(has_output=True)
-            if event.text("name") != "autosave":
-                self._add_place(event.text("path").rpartition("/")[0])
+            self._saved(event)
 
     def tick(self) -> None:
         """Print the differences as soon as they are known."""
@@ -116,10 +115,18 @@ class LaunchRecorder:
         """The first such event shows the start of the launch. A later one may show an ``update``."""
         with contextlib.suppress(ValueError):
             self._update(resolved=validated(dict[str, str], event.fields.get("settings")))
-        self._add_place(event.text("checkpoints"))
         if self.launch.from_step is None:
+            self._add_place(event.text("checkpoints"))
             self._update(from_step=event.integer("base_step"), from_quorum=event.integer("base_quorum_id"))
             self._search()
+
+    def _saved(self, event: Event) -> None:
+        folder = event.text("path").rpartition("/")[0].partition(f"/{ownership.OWN_FOLDER}/")[0]
+        if folder and event.text("name") != AUTOSAVE:
+            if not self.launch.has_output:  # A branch has only started from the folder that it has named.
+                self._update(places=())
+            self._add_place(folder)
+        self._update(has_output=True)
 
     def _is_of_checkpoint(self, note: Provenance) -> bool:
         return note.id != self.launch.id and Writers([note]).of(self.launch.from_quorum) is not None

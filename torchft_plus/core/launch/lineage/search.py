@@ -164,9 +164,9 @@ class Search:
             self.launches[launch.id] = launch
             return self._completed([launch])
         names = strict_paths.names(folder)
-        if "events" in names or any(name.endswith(".0.jsonl") for name in names):
-            return []  # These are the logs of one launch that has no record.
         noted = self._read_notes(folder)
+        if not noted and ("events" in names or any(name.endswith(".0.jsonl") for name in names)):
+            return []  # These are the logs of one launch that has no record.
         for near in () if noted else (*(f"{folder}/{name}" for name in names), os.path.dirname(folder)):
             noted = [*noted, *self._read_local_notes(near)]
         found = [self.launches[name] for name in noted] or self._saving_in(folder)
@@ -177,7 +177,8 @@ class Search:
             return self._completed(found)
         (last,) = self._completed(found)
         # A later launch has no note if it has saved nothing, and names no folder if it has not begun a step.
-        same_folder = [one for one in self.launches.values() if set(one.places) & set(last.places)]
+        here = {place for place in last.places if _is_near(folder, place)}
+        same_folder = [one for one in self.launches.values() if not here.isdisjoint(one.places)]
         idle = [one for one in self.launches.values() if one.run_file and one.from_step is None]
         return [last, *same_folder, *(one for one in idle if outputs_of(one) == outputs_of(last))]
 

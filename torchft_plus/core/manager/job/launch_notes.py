@@ -20,7 +20,7 @@ from torchft_plus.core.manager.job.observers import StepObserver
 from torchft_plus.core.manager.job.saves.storage import Storage
 from torchft_plus.core.manager.job.services import JobServices
 from torchft_plus.core.manager.training.outcome import StepPlan
-from torchft_plus.core.process import deadlines, provenance
+from torchft_plus.core.process import provenance
 from torchft_plus.core.process.command import Command
 from torchft_plus.core.process.documents import OverLimit, parse_toml
 from torchft_plus.core.process.launch_id import launch_id
@@ -31,6 +31,8 @@ from torchft_plus.core.process.verify_orders import REHEARSAL_VARIABLE, is_verif
 
 logger = logging.getLogger(__name__)
 
+_EXIT_S = 1.0
+"""The wait for a note that is being written, at shutdown. Then only the run folder records the launch."""
 _MOST_HANGING = 3
 _MOST_BYTES_OF_SETTINGS = 64 << 10
 
@@ -54,7 +56,8 @@ class LaunchNotes(StepObserver):
         self._stored: Sequence[int] = ()
         """The entries of ``Provenance.quorums`` that are known to have a note."""
         self._work: list[Future[None]] = []
-        job.events.listeners.append(self._on_event)
+        if self._id:
+            job.events.listeners.append(self._on_event)
 
     def step_begins(self, plan: StepPlan, at_boundary: bool) -> None:
         """See ``StepObserver``."""
@@ -81,7 +84,7 @@ class LaunchNotes(StepObserver):
     def before_shutdown(self) -> None:
         """Give a short job's report and note the time to be written."""
         for work in self._work:
-            if not ends_within(work, deadlines.RELEASE_OF_FOLDER_S):
+            if not ends_within(work, _EXIT_S):
                 break
 
     def _follow(self, quorum_id: int) -> None:
