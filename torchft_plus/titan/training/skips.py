@@ -28,9 +28,7 @@ class Cuts:
 
     def join(self) -> None:
         """Tell the Manager that the readers drop the skipped batches."""
-        skipped = job_of(self._context.manager).parts.get(SkippedData)
-        skipped.on_adopted = self._adopted
-        skipped.declare()
+        job_of(self._context.manager).parts.get(SkippedData).declare(on_adopted=self._adopted)
 
     @property
     def exist(self) -> bool:

@@ -79,7 +79,7 @@ class _Failure:
     """Takes the place of a batch that has raised. Create it in the handler. It may be sent from a worker."""
 
     def __init__(self, error: Exception, obstacle: str) -> None:
-        self._error: Exception | None = error
+        self.error: Exception | None = error
         self._in_worker = ExceptionWrapper(where="in a DataLoader worker")
         self._cause = cause_of(error)
         self._may_pass = obstacle == _HAS_PASSED or may_pass(error)
@@ -87,7 +87,7 @@ class _Failure:
         """Why the loader cannot continue, or an empty string."""
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_error": None}
+        return vars(self) | {"error": None}
 
     def pass_over(self) -> None:
         """Raise unless the pass can continue, and the next group that reads it would get the same error."""
@@ -101,11 +101,11 @@ class _Failure:
             raise SettingsError(
                 f"fault_tolerance.{KEY} cannot get past {self._cause}, because {self._obstacle}. Repair or filter"
                 " out that row, and launch again"
-            ) from self._error
-        if self._error is None:
+            ) from self.error
+        if self.error is None:
             self._in_worker.reraise()
-        assert self._error is not None
-        raise self._error
+        assert self.error is not None
+        raise self.error
 
 
 class _Reviver:

@@ -42,8 +42,7 @@ class SkippedData(StepObserver):
         """Whether the run is known to skip nothing. A loader asks for ``due`` many times in a step."""
         self.is_adopted = False
         """Whether ``adopt`` has been called."""
-        self.on_adopted: Callable[[], None] = lambda: None
-        """Called when ``adopt`` has completed the record, before any reader seeks."""
+        self._on_adopted: list[Callable[[], None]] = []
 
     @property
     def steps(self) -> SkippedSteps:
@@ -55,9 +54,13 @@ class SkippedData(StepObserver):
         """Like ``steps``, but before ``adopt`` it already includes those of the key."""
         return self.steps if self.is_adopted else self.steps.union(*self._wanted.spans)
 
-    def declare(self, obstacle: str = "") -> None:
-        """Declare that a reader drops the skipped batches, or why it cannot. Call before ``adopt``."""
+    def declare(self, obstacle: str = "", on_adopted: Callable[[], None] = lambda: None) -> None:
+        """Declare that a reader drops the skipped batches, or why it cannot. Call before ``adopt``.
+
+        ``on_adopted`` is called if the run skips data, when the record is complete and before any reader seeks.
+        """
         self._obstacles.append(obstacle)
+        self._on_adopted.append(on_adopted)
 
     @property
     def obstacle(self) -> str:
@@ -96,7 +99,8 @@ class SkippedData(StepObserver):
                 raise SettingsError(problem)
         elif steps or has_skips(job.record.values):
             job.record.values = with_skipped_spans(job.record.values, steps.spans)
-            self.on_adopted()
+            for on_adopted in self._on_adopted:
+                on_adopted()
 
     def _problem(self, steps: SkippedSteps) -> str:
         step = self._job.status.head.step
