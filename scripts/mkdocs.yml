@@ -31,6 +31,7 @@ nav:
       - lighthouse.md
   - Operate:
       - monitoring.md
+      - alerts.md
       - scaling.md
       - updates.md
       - restarts.md
