@@ -9,6 +9,7 @@ import uuid
 from collections import OrderedDict
 from dataclasses import dataclass
 
+from lighthouse.common.ownership import OWN_FOLDER
 from lighthouse.history.event import Event
 from lighthouse.history.step_unit import StepUnit
 
@@ -129,6 +130,8 @@ class SaveOrders:
         if (saved := order.result) is not None and (has_ended or _is_resumable(saved)):
             place = f" in {saved.text('path')}" if saved.text("path") else ""
             caveat = "" if _is_resumable(saved) else ", but training cannot resume from it"
+            if f"/{OWN_FOLDER}/left-" in saved.text("path"):
+                caveat += ", until the script's next checkpoint or its end"
             return Answer(f"{unit.name(saved.integer('commit'))} is saved{place}{caveat}")
         if is_quiet and order.commit is not None and not order.has_place:
             return Answer(_NO_PLACE, has_failed=True)

@@ -20,7 +20,7 @@ def test_a_requested_save_survives_its_writer_and_changes_nothing(job):
     )
     answer = (run.folder / "save.txt").read_text()
     assert (run.folder / "save.status").read_text() == "0\n", ((run.folder / "save.err").read_text(), run)
-    assert re.fullmatch(rf"step (\d+ \(sync )?{step}\)? is saved in {job.output}/\S+\n", answer), run
+    assert re.fullmatch(rf"step (\d+ \(sync )?{step}\)? is saved in {job.output}/.+\n", answer), run
     assert run.status == 0 and "checkpoints_not_written" not in run.codes, run
     job.assert_right_output()
     assert sorted(job.checkpoints())[-KEEP:] == [STEPS - SAVE_EVERY, STEPS]

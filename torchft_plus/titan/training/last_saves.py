@@ -88,9 +88,8 @@ class LastSaves(StepObserver):
     def save_on_request(self) -> bool:
         if not self.has_place_to_save():
             return False
-        if job_of(
-            self._context.manager
-        ).status.windowed:  # The next window opens within the step of the sync.
+        # The next window opens within the step of the sync.
+        if job_of(self._context.manager).status.windowed:
             self.is_requested = True
         else:
             self.save_as_requested()

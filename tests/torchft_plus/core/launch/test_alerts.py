@@ -195,7 +195,7 @@ def test_a_child_may_complete_the_delivery_and_a_signal_does_not_end_the_wait(tm
         deliver(run_file(tmp_path, "sh", "-c", script), ALERT)
     finally:
         signal.signal(signal.SIGTERM, previous)
-    assert (len(received(tmp_path)), signals) == (1, [])
+    assert (len(received(tmp_path)), signals) == (1, ["SIGTERM"])
 
 
 @pytest.mark.parametrize("words", [["no-such-program"], ["python", "no-such.py"], ["$NO_SUCH/alert"]])
@@ -292,7 +292,7 @@ elif step == 5:
 """
     table = f"alert_command = {json.dumps(words)}\nhang_timeout_s = 0"
     run = scripted(
-        tmp_path, table, fault_tolerance="timeout_ms = 400", STEP=step, TORCHFT_PLUS_NEXT_LAUNCH=""
+        tmp_path, table, fault_tolerance="timeout_ms = 1000", STEP=step, TORCHFT_PLUS_NEXT_LAUNCH=""
     )
     status, output = run.finish()
     alerts = received(tmp_path)

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
+from types import FrameType
 from typing import IO
 
 from lighthouse.common.background_calls import start_reading
@@ -87,17 +88,23 @@ class AlertCommand:
     def finish(self, limit_s: float = COMMAND_S) -> None:
         """Wait for the running calls, and kill them after ``limit_s`` or at Ctrl-C. Call on the main thread.
 
-        Other stop signals are ignored meanwhile, because they would replace the run's exit status.
+        A stop signal reaches the caller's own handler. It does not end the process, which would replace the run's exit status.
         """
         if not self._threads:
             return
 
-        def on_signal(number: int, _: object) -> None:
-            self._is_cancelled |= number == signal.SIGINT
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            handler = previous[number]
+            if number == signal.SIGINT:
+                self._is_cancelled = True
+            elif callable(handler):
+                handler(number, frame)
 
         numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
-        previous = {number: signal.signal(number, on_signal) for number in numbers}
+        previous = {int(number): signal.getsignal(number) for number in numbers}
         try:
+            for number in numbers:
+                signal.signal(number, on_signal)
             end_s = time.monotonic() + limit_s
             while self._is_running() and not self._is_cancelled and time.monotonic() < end_s:
                 time.sleep(_POLL_S)
