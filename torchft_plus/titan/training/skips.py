@@ -57,7 +57,7 @@ class Cuts:
         self._plan()
 
     def step_ended(self) -> None:
-        """Set the cut of a subclass's next step. Call on all ranks of a group that holds the state."""
+        """Set the cut of a subclass's next step. Call on all ranks after a commit, also in a group that is catching up."""
         if not self._context.port.is_stock:
             self._plan()
 

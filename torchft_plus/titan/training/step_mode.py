@@ -558,7 +558,7 @@ class GradientSteps:
         self._port.completed_steps = self._context.manager.current_step()
         self._port.tokens = self._state.tokens
         self._state.keep_accumulation()
-        if self.may_save():
+        if self.counts:
             self._cuts.step_ended()
         if self.counts and self._has_taken_late:
             self._report_unfollowed(
