@@ -1,7 +1,8 @@
 """The stored record of a launch: its settings, and the state that it has started from. Pure.
 
 The launcher keeps it in the run folder. The groups that save leave a shorter copy, a *note*, beside the checkpoints.
-Every checkpoint holds a quorum id, and those are unique (rule L1), so a record's ids show which checkpoints are its own.
+Every checkpoint holds a quorum id, which includes the millisecond of its Lighthouse's start. So a record's ids
+show which checkpoints are its own.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Provenance:
     has_output: bool = False
     """Whether it has saved a checkpoint, or has finished."""
     ended: float | None = None
-    """Unix time. None while it runs, and if its launcher was killed."""
+    """Unix time. None while it runs, and if its launcher was killed. A search may put in the time of its last event."""
 
 
 def encoded(launch: Provenance) -> bytes:

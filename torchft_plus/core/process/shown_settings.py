@@ -14,6 +14,8 @@ from typing import cast
 from torchft_plus.core.process.command import Command, digest
 
 HIDDEN = "(hidden)"
+GIVEN_VARIABLE = "TORCHFT_PLUS_GIVEN_VARIABLES"
+"""The names in ``launch.env``, with "=" between them, which no name can have. Each of their values counts as a secret."""
 _MOST_SETTINGS = 1500
 _MOST_CHARACTERS = 120
 _SHORTEST_SECRET = 6
@@ -23,6 +25,8 @@ _SECRET_NAME = re.compile(
     r"|(?<!bos_)(?<!eos_)(?<!pad_)(?<!unk_)(?<!per_)token(?!s|iz|.(id|dispatch|budget|count|limit))",
     re.IGNORECASE,
 )
+_MAY_BE_A_NUMBER = re.compile(r"secret|pass|(?<![a-z])(pwd|pw|pin)(?![a-z])", re.IGNORECASE)
+_SMALL_NUMBER = re.compile(r"true|false|none|-?\d{1,5}((\.\d+)?(e[-+]\d+)?)")
 _LIKE_A_SECRET = re.compile(
     r"[\s@]|[A-Za-z0-9]{20}|[0-9a-fA-F-]{32}|(?<![A-Za-z])(sk|pk|hf|gh[pousr]|glpat|xox.)[-_][\w-]{12}"
     r"|(?=[A-Za-z0-9/+]*[A-Z])(?=[A-Za-z0-9/+]*[0-9])[A-Za-z0-9/+]{40}"
@@ -42,7 +46,8 @@ class ShownSettings:
     """Collects the settings of one process.
 
     Args:
-        environment: its variables. The values of those with a secret's name are hidden wherever they appear.
+        environment: its variables. The values of those with a secret's name are hidden wherever they appear, and so
+            are those of ``GIVEN_VARIABLE``.
         run_folder: the launch's.
     """
 
@@ -53,6 +58,8 @@ class ShownSettings:
             for name, value in environment.items()
             if _SECRET_NAME.search(name) and len(value) >= _SHORTEST_SECRET and not name.endswith("PWD")
         ]
+        given = (environment.get(name, "") for name in environment.get(GIVEN_VARIABLE, "").split("="))
+        self._given = [value for value in given if len(value) >= _SHORTEST_SECRET]
         self._run_folder = run_folder
         self._job_ids = {
             name: value
@@ -66,9 +73,13 @@ class ShownSettings:
             for name, entry in cast("Mapping[object, object]", value).items():
                 self.add(f"{key}.{name}" if key else str(name), entry, only_numbers)
         elif not _OF_THE_LAUNCH.search(key) and len(self.values) < _MOST_SETTINGS:
-            is_secret = _SECRET_NAME.search(key) and value is not None and not isinstance(value, bool)
+            text = self._text(value, only_numbers)
+            # As in max_token_length or num_key_value_heads.
+            is_harmless = _SMALL_NUMBER.fullmatch(text) and (
+                text.isalpha() or not _MAY_BE_A_NUMBER.search(key)
+            )
             name = ".".join(self._mark_if_doubtful(part.replace(" ", "_"), part) for part in key.split("."))
-            self.values[name] = HIDDEN if is_secret else self._text(value, only_numbers)
+            self.values[name] = HIDDEN if _SECRET_NAME.search(key) and not is_harmless else text
 
     def add_secret(self, key: str, value: object) -> None:
         """Add only a mark for a value that counts as a secret, or for each entry of such a table."""
@@ -116,6 +127,8 @@ class ShownSettings:
     def _word(self, text: str, only_numbers: bool) -> str:
         if any(secret in text for secret in self._secrets):
             return HIDDEN
+        if any(value in text for value in self._given):
+            return _mark(text)
         if text.lower() in ("true", "false"):
             return text.lower()
         if self._run_folder:

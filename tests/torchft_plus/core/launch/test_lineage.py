@@ -4,8 +4,10 @@ import itertools
 import json
 import os
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import fsspec
 import pytest
@@ -146,8 +148,31 @@ def test_branches_that_only_start_from_one_folder_stay_apart():
 def test_runs_at_the_same_time_are_no_attempts_of_each_other():
     running = Launch("outputs/a").train(has_notes=False)
     Launch("outputs/b").train(has_notes=False).end()
+    (running.folder / "events").mkdir()
+    (running.folder / "events/replica_0.0.jsonl").write_text(
+        json.dumps({"time": time.time(), "kind": "commit"})
+    )
+    assert names("outputs/b") == ["b"]
     running.end()
     assert names("outputs/b") == ["b"]
+
+
+def test_a_trial_that_has_left_nothing_weeks_ago_is_no_attempt():
+    with mock.patch.object(time, "time", return_value=time.time() - 28 * 86_400):
+        Launch("outputs/trial").train().end()
+        Launch("outputs/refused").end()
+    saved("outputs/real", 10)
+    assert names("run.toml") == ["real"]
+
+
+def test_runs_whose_lighthouses_start_together_are_told_apart_by_their_folders():
+    a, b = Launch("outputs/a"), Launch("outputs/b")
+    b.quorum_id = a.quorum_id
+    commit = a.train(place="a").save(10)
+    b.train(place="b").save(10)
+    for name in "ab":
+        saved(f"outputs/{name}2", 20, base=commit, place=name)
+    assert (names("a"), names("b")) == (["a", "a2"], ["b", "b2"])
 
 
 @pytest.mark.parametrize("kind", ["chain", "run id"])

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from torchft_plus.core.process.shown_settings import ShownSettings
+from torchft_plus.core.process.shown_settings import GIVEN_VARIABLE, HIDDEN, ShownSettings
 
 SECRET = "hunter2"
 OPAQUE = "Zq3vT8nLw1Xc7Rb5Yk9Md2Pf"
@@ -71,6 +71,18 @@ def test_ordinary_settings_are_readable():
         "--betas": "[0.9, 0.95]",
         "--shift": "-1",
     }
+
+
+def test_a_value_of_launch_env_is_hidden_under_any_name_and_its_change_shows():
+    first, second = (
+        shown(f"--db {one}", DB=one, **{GIVEN_VARIABLE: "A=DB"}) for one in ("hunter2", "hunter3")
+    )
+    assert "hunter" not in repr(first) and first != second
+
+
+def test_a_small_number_is_shown_although_its_name_has_the_word_of_a_secret():
+    values = shown("--max_token_length 2048 --token_dropout 0.1 --num_key_value_heads 8 --token 123456")
+    assert list(values.values()) == ["2048", "0.1", "8", HIDDEN]
 
 
 def test_the_name_of_a_class_is_no_secret():

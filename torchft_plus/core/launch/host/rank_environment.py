@@ -34,6 +34,7 @@ from torchft_plus.core.process import (
 from torchft_plus.core.process.launch_id import launch_of
 from torchft_plus.core.process.own_saves import FIRST_START_VARIABLE, RUN_ID_VARIABLE
 from torchft_plus.core.process.scaling import STARTING_GROUPS_VARIABLE
+from torchft_plus.core.process.shown_settings import GIVEN_VARIABLE
 from torchft_plus.core.process.verify_orders import FIRST_INCARNATION, LATER_INCARNATION, REHEARSAL_VARIABLE
 
 _OF_AGENT = {
@@ -141,6 +142,7 @@ def common_environment(base: Mapping[str, str], run: RunFile) -> dict[str, str]:
         "PYTHONUNBUFFERED": "1",
         "TORCHFT_PLUS_LAUNCHED": "1",
         STOP_GRACE_VARIABLE: str(round(1000 * run.launch.stop_grace_s)),
+        **({GIVEN_VARIABLE: "=".join(run.launch.env)} if run.launch.env else {}),
         **sizes,
         # A version has its own copy of the run file, which an update replaces.
         **launch_file.variables(run.path, None if run.launch.copy_code else run.text),

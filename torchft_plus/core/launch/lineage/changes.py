@@ -11,7 +11,7 @@ from torchft_plus.core.config.overrides import parse_overrides
 from torchft_plus.core.config.run_file import TABLES, apply_overrides, read_document
 from torchft_plus.core.launch.updates.program import entry_point
 from torchft_plus.core.process.provenance import Provenance
-from torchft_plus.core.process.shown_settings import ShownSettings
+from torchft_plus.core.process.shown_settings import GIVEN_VARIABLE, ShownSettings
 
 _PLACEMENT = ("folder", "adopt", "address", "hosts", "slurm_job", "monarch_hosts")
 """The keys of ``[launch]`` that a scheduler's script sets for each launch."""
@@ -27,7 +27,7 @@ def settings_of(run: RunFile, folder: str, environment: Mapping[str, str]) -> di
     own = [(table, key, text) for table, key, text in overrides if table in TABLES or key == "chaos"]
     document = apply_overrides(read_document(run.path, run.text or ""), own)
     document.pop("security", None)
-    shown = ShownSettings({**environment, **run.launch.env}, folder)
+    shown = ShownSettings({**environment, **run.launch.env, GIVEN_VARIABLE: "=".join(run.launch.env)}, folder)
     for name, table in document.items():
         if name not in TABLES:
             shown.add(name, table)
@@ -65,6 +65,12 @@ def changes_between(old: Provenance, new: Provenance) -> list[str]:
 def announcement(old: Provenance, new: Provenance, record: str) -> str:
     """Return what the console says about the launch ``new``, which continues ``old`` and is stored in ``record``."""
     start = f"This launch continues a checkpoint of {old.folder or 'an earlier launch'}"
+    if not old.settings:
+        start += (
+            ", whose run folder is gone. Only the trainer's config or the script's arguments are compared"
+        )
+        if not new.changes:
+            return f"{start}, and they are the same."
     if not new.changes:
         return f"{start}, with the same settings."
     lines: Sequence[str] = new.changes
@@ -72,4 +78,4 @@ def announcement(old: Provenance, new: Provenance, record: str) -> str:
         # A changed model has hundreds of keys, which must not hide the others.
         lines = sorted(lines, key=lambda line: line.partition(":")[0].count("."))
         lines = [*lines[:_MOST_PRINTED], f"and {more} more, which are listed in {record}"]
-    return "\n  ".join([f"{start}, with other settings:", *lines])
+    return "\n  ".join([f"{start}, with other settings:" if old.settings else f"{start}:", *lines])

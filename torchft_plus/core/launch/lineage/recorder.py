@@ -129,7 +129,7 @@ class LaunchRecorder:
         self._update(has_output=True)
 
     def _is_of_checkpoint(self, note: Provenance) -> bool:
-        return note.id != self.launch.id and Writers([note]).of(self.launch.from_quorum) is not None
+        return note.id != self.launch.id and Writers([note]).of(self.launch) is not None
 
     def _search(self) -> None:
         launch = self.launch
@@ -138,7 +138,7 @@ class LaunchRecorder:
             found = search.Search()
             found.around(launch)
             others = (one for one in found.launches.values() if one.id != launch.id)
-            return Writers(others).of(launch.from_quorum)
+            return Writers(others).of(launch)
 
         if launch.from_quorum and not launch.continues:
             self._searching = start_reading(find)

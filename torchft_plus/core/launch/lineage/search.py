@@ -16,6 +16,7 @@ from lighthouse.common.background_calls import ends_within, start_reading
 from lighthouse.common.formats import FormatError
 from lighthouse.common.text_files import read_bounded
 from lighthouse.common.user_state import state_folder
+from lighthouse.history.event import parse_event
 from torchft_plus.core.config import ConfigError, RunFile
 from torchft_plus.core.config.paths import Expander
 from torchft_plus.core.config.run_file import NO_FILE, read_document
@@ -31,6 +32,8 @@ from torchft_plus.core.process.shown_settings import without_credentials
 
 SEARCH_S = 10.0
 """The wait for the records of earlier launches. Then the launch does without them."""
+_MOST_LOGS = 4
+_TAIL_BYTES = 1 << 14
 _INDEX = "run-folders"
 """In the user's state folder: a link to each folder in which a run file has had run folders."""
 
@@ -103,6 +106,9 @@ def read(folder: Path) -> Provenance | None:
     if not strict_paths.is_file(path):
         return None
     launch = provenance.decoded(read_bounded(path, provenance.MOST_BYTES), str(path))
+    if launch is not None and launch.ended is None and not launch.has_output:
+        # It may still run, and is then no earlier attempt of the launches that have begun since.
+        launch = replace(launch, ended=_time_of_last_event(folder))
     if launch is None or launch.folder == str(folder):
         return launch
 
@@ -138,7 +144,7 @@ class Search:
         self._scan([os.path.dirname(launch.folder), *_indexed(launch.run_file)])
         for place in launch.places:
             self._read_local_notes(place)
-        if launch.from_quorum and Writers(self.launches.values()).of(launch.from_quorum) is None:
+        if launch.from_quorum and Writers(self.launches.values()).of(launch) is None:
             self._scan(_indexed())
 
     def of_run_file(self, path: Path) -> list[Provenance]:
@@ -246,6 +252,18 @@ def _read_if_possible(folder: Path) -> Provenance | None:
     with contextlib.suppress(OSError, ValueError):
         return read(folder)
     return None
+
+
+def _time_of_last_event(folder: Path) -> float | None:
+    """The times of files would not survive a copy."""
+    times: list[float] = []
+    with contextlib.suppress(OSError):
+        for log in sorted(strict_paths.glob(folder / "events", "*.0.jsonl"))[:_MOST_LOGS]:
+            with log.open("rb") as file:
+                file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
+                events = (parse_event("", 0, line) for line in file.read(_TAIL_BYTES).splitlines())
+                times += [event.time for event in events if event is not None]
+    return max(times, default=None)
 
 
 def _trusted_entries(parent: Path) -> Iterator[Path]:

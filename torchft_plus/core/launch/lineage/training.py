@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 
 from lighthouse.core.ids import COUNTER_BITS
@@ -18,6 +18,7 @@ from torchft_plus.core.process.provenance import Provenance, first_of_launch
 _OF_THE_CLUSTER = re.compile(
     r"launch\.(?!command|module|env\.)|lighthouse\.|chaos|fault_tolerance\.(?!autosave)"
 )
+_MOST_DAYS_BETWEEN_ATTEMPTS = 2
 _NAMES_OUTPUT = re.compile(r"(folder|dir|out|output|autosave|^launch\.command)$")
 
 
@@ -25,15 +26,26 @@ class Writers:
     """Finds the launch that has made a commit."""
 
     def __init__(self, launches: Iterable[Provenance]) -> None:
-        self._by_epoch: defaultdict[int, dict[int, Provenance]] = defaultdict(dict)
+        self._by_epoch: defaultdict[int, list[Provenance]] = defaultdict(list)
         for launch in launches:
             for first in launch.quorums:
-                self._by_epoch[first >> COUNTER_BITS][first] = launch
+                self._by_epoch[first >> COUNTER_BITS].append(launch)
 
-    def of(self, quorum_id: int) -> Provenance | None:
-        """Return the launch that has formed this quorum, if it is known."""
-        firsts = self._by_epoch[quorum_id >> COUNTER_BITS]
-        return firsts.get(first_of_launch(quorum_id, firsts) or 0)
+    def of(self, launch: Provenance) -> Provenance | None:
+        """Return the launch that has made the commit from which ``launch`` has started, if it is known."""
+        in_epoch = self._by_epoch[launch.from_quorum >> COUNTER_BITS]
+        first = first_of_launch(launch.from_quorum, (first for one in in_epoch for first in one.quorums))
+        found = {one.id: one for one in in_epoch if first in one.quorums}
+        # Lighthouses that start in the same millisecond, as in a job array, give out the same ids.
+        tests: tuple[Callable[[Provenance], bool], ...] = (
+            lambda one: not set(one.places).isdisjoint(launch.places),
+            lambda one: one.id == launch.follows,
+            lambda one: _program_of(one) == _program_of(launch),
+        )
+        for is_closer in tests:
+            if len(found) > 1:
+                found = {name: one for name, one in found.items() if is_closer(one)} or found
+        return next(iter(found.values())) if len(found) == 1 else None
 
 
 def training_of(last: Provenance, known: Iterable[Provenance]) -> list[Provenance]:
@@ -44,21 +56,26 @@ def training_of(last: Provenance, known: Iterable[Provenance]) -> list[Provenanc
     related = _related(last.id, launches)
     trainings = _Sets()
     previous: Provenance | None = None
-    idle: list[str] = []
+    idle: list[Provenance] = []
     for launch in related:
         for other in (launch.continues, launch.root, launch.follows, launch.submission):
             if other:
                 trainings.join(launch.id, other)
         if launch.from_step is None:  # It would have done what the next launch does.
-            idle.append(launch.id)
+            idle.append(launch)
             continue
         if previous is not None and _repeats(launch, previous):
             trainings.join(launch.id, previous.id)
-        while idle:
-            trainings.join(idle.pop(), launch.id)
+        attempt = launch
+        while idle and _is_soon_after(attempt, idle[-1]):
+            attempt = idle.pop()
+            trainings.join(attempt.id, launch.id)
+        for attempt in idle:
+            trainings.join(attempt.id, (previous or attempt).id)
+        idle = []
         previous = launch
-    for name in idle:
-        trainings.join(name, idle[0] if previous is None else previous.id)
+    for launch in idle:
+        trainings.join(launch.id, (previous or idle[0]).id)
     return [launch for launch in related if trainings.find(launch.id) == trainings.find(last.id)]
 
 
@@ -74,7 +91,7 @@ def _program_of(launch: Provenance) -> Hashable:
 
 
 def _with_writer(launch: Provenance, writers: Writers) -> Provenance:
-    writer = None if launch.continues else writers.of(launch.from_quorum)
+    writer = None if launch.continues else writers.of(launch)
     if writer is None:
         return launch
     # A restarted group has written this note, and did not know where its launch began.
@@ -111,7 +128,13 @@ def _related(last: str, launches: Sequence[Provenance]) -> list[Provenance]:
 def _repeats(launch: Provenance, previous: Provenance) -> bool:
     """Return whether ``launch`` has started over because ``previous`` has ended without a checkpoint."""
     has_same_start = (launch.from_step, launch.from_quorum) == (previous.from_step, previous.from_quorum)
-    return has_same_start and not previous.has_output and (previous.ended or 0) <= launch.began
+    has_ended = (previous.ended or previous.began) <= launch.began
+    return has_same_start and has_ended and not previous.has_output and _is_soon_after(launch, previous)
+
+
+def _is_soon_after(launch: Provenance, attempt: Provenance) -> bool:
+    """An attempt that has left nothing is a separate trial if the next launch comes much later."""
+    return launch.began - (attempt.ended or attempt.began) <= _MOST_DAYS_BETWEEN_ATTEMPTS * 86_400
 
 
 class _Sets:
