@@ -167,6 +167,11 @@ class RunRecord:
         """Whether a final save was requested, and no group has completed it."""
         return self.saves.final_is_missing(self.step)
 
+    @property
+    def last_leavers(self) -> set[str]:
+        """The groups that have left in order after the newest step."""
+        return {name for name, step in self._left_after.items() if step == self.step}
+
     def add(self, event: Event) -> None:
         """Process one event."""
         self.unit = self.absences.unit = self.unit.after(event)

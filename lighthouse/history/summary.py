@@ -333,6 +333,10 @@ def _is_good_stop(summary: Summary, end: End, record: RunRecord) -> bool:
     """Return whether the run was asked to stop, and the next launch can continue from its last step."""
     if not end.requested or end.finished or end.status or summary.lost_folder:
         return False
+    # Groups that hang or keep crashing right after a checkpoint have nothing unsaved either.
+    failing = {failure.replica_id for failure in summary.failures if failure.message and not failure.healed}
+    if not record.last_leavers - failing:
+        return False
     is_saved = summary.saved_step == summary.steps and not record.unsaved
     return is_saved and not _have_replicas_differed(summary)
 

@@ -69,6 +69,19 @@ def test_a_stop_does_not_hide_a_bad_result(events) -> None:
     assert (summary.stopped, summary.exit_code) == (False, 1)
 
 
+@pytest.mark.parametrize("crashes", [False, True])
+def test_groups_that_are_stuck_after_a_checkpoint_are_not_stopped_by_the_deadline(crashes: bool) -> None:
+    run = Run()
+    run.add("a", "saved", step=3, commit=3, name="step-3")
+    if crashes:
+        for name in "ab":
+            run.add("launcher", "exit", replica_id=name, first=True, status=1, last_line="KeyError: 7")
+        run.start("ab", life=2)
+        run.add("a", "left")
+    summary = run.history.summary(REQUESTED)
+    assert (summary.stopped, summary.exit_code) == (False, 1)
+
+
 @pytest.mark.parametrize("has_launcher", [True, False])
 def test_the_report_top_and_the_metrics_say_stopped(has_launcher: bool) -> None:
     run = stopped(has_launcher=has_launcher)

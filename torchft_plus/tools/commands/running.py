@@ -52,7 +52,7 @@ TORCHFT_PLUS_TLS_CERT, _KEY and _CA. A run that starts its own Lighthouse writes
 
 exit status:
   0    the run finished, the replicas are equal, and no survivor lost a step; the last line notes other problems
-  1    the run did not finish: a group was given up, a stop left steps unsaved, or the Lighthouse did not start
+  1    the run did not finish: a group was given up, a stop has saved nothing, or the Lighthouse did not start
   2    the file, the command line or the installation is wrong; or the run has saved and stopped, instead of training
        a known difference from the stock job
   3    the run finished, but the replicas are not proved equal
