@@ -91,6 +91,15 @@ class CheckpointBackup:
         for folder in (self._known, *_children(self._starting)):
             self._drop(_file_of(folder, path))
 
+    def has_successor(self, path: str, step: int) -> bool:
+        """Return whether a later checkpoint exists beside that of ``step``, so that the job may have pruned ``path``."""
+        return any(
+            entry.step > step
+            and _series_of(entry.path) == _series_of(path)
+            and strict_paths.lexists(entry.path)
+            for entry in _entries(self._known)
+        )
+
     def open(self, incarnation: str) -> None:
         """Link the known checkpoints, newest first. Call before the incarnation's processes start."""
         start = self._starting / incarnation
@@ -104,8 +113,7 @@ class CheckpointBackup:
         for start in _children(self._starting):
             by_folder: dict[str, list[_Entry]] = defaultdict(list)
             for entry in _entries(start):
-                # A script may give each step a folder, and prune those.
-                by_folder[re.sub(r"\d+", "", os.path.dirname(entry.path))].append(entry)
+                by_folder[_series_of(entry.path)].append(entry)
             cleared = [entry for entries in by_folder.values() if _is_gone(entries[0]) for entry in entries]
             for entry in filter(_is_gone, cleared):
                 if strict_paths.lexists(entry.links):
@@ -209,6 +217,11 @@ def _link(source: Path, target: Path, makes_parent: bool = True) -> None:
     else:
         with contextlib.suppress(FileExistsError):
             os.link(source, target, follow_symlinks=False)
+
+
+def _series_of(path: str) -> str:
+    """Return a key for the checkpoints that prune each other. A script may give each step a folder."""
+    return re.sub(r"\d+", "", os.path.dirname(path))
 
 
 def _is_gone(entry: _Entry) -> bool:

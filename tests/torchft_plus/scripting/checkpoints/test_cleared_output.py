@@ -120,3 +120,23 @@ def test_without_a_launcher_the_writer_notices_the_loss_when_the_group_joins(out
         list(pool.map(train_until_saved, [writer, Job(manager_of(lighthouse, 1))]))
     assert caplog.text.count("are lost") == 1
     assert list(out.rglob("*.safetensors"))
+
+
+@pytest.mark.parametrize(("folder", "losses"), [("out", 0), ("best", 1)])
+def test_a_checkpoint_that_a_leaving_group_has_pruned_is_no_loss(backup, out, folder, losses, caplog):
+    with lone_job() as job:
+        job.train(2, out)
+        job.train(8)
+        files = job.manager._job.saves.files
+        watched = files._watched
+        assert watched.was_seen.result()
+        first = Path(watched.path).relative_to(out)
+        later = out.parent / folder / str(first).replace("2", "9")
+        shutil.rmtree(out)
+        later.parent.mkdir(parents=True)
+        later.write_text("weights")
+        backup.note(str(later), 9)
+        files._check(watched, watched.quorum_id + 1)
+        watched.exists.result()
+        job.train(9)
+    assert caplog.text.count("are lost") == losses

@@ -32,9 +32,10 @@ _LOST = (0, "")
 
 @dataclass(slots=True)
 class _Watched:
-    """The newest checkpoint. No save has been requested since, so the job has not pruned it."""
+    """The newest checkpoint that this group knows of. It has requested no save since, so it has not pruned it."""
 
     path: str
+    step: int
     was_seen: Future[bool]
     """False if the script has moved it, or this group has another disk."""
     quorum_id: int
@@ -114,7 +115,7 @@ class SavedFiles:
             if not path:  # It is ``_LOST``.
                 self.must_save_again = True
             elif self._is_leader and step >= self._requested_step:
-                self._watched = _Watched(path, start_reading(partial(_exists, path)), head.quorum_id)
+                self._watched = _Watched(path, step, start_reading(partial(_exists, path)), head.quorum_id)
         watched = self._watched
         if watched is not None and (watched.exists is not None or watched.quorum_id != head.quorum_id):
             self._check(watched, head.quorum_id)
@@ -128,7 +129,7 @@ class SavedFiles:
         def exists() -> bool:
             if not _exists(watched.path):
                 self.restore()
-            return _exists(watched.path)
+            return _exists(watched.path) or self._is_superseded(watched)
 
         if watched.exists is None:
             watched.quorum_id = quorum_id
@@ -138,6 +139,13 @@ class SavedFiles:
             if watched.was_seen.result() and not watched.exists.result():
                 self._report(RemovedCheckpoints(lost={watched.path}))
             watched.exists = None
+
+    def _is_superseded(self, watched: _Watched) -> bool:
+        """Return whether a later save may have pruned the checkpoint. A group that saves as it leaves tells no other."""
+        try:
+            return self._backup is not None and self._backup.has_successor(watched.path, watched.step)
+        except OSError:
+            return True  # A failure of the storage is no proof of a loss.
 
     def _ask(self, call: Callable[[CheckpointBackup], RemovedCheckpoints | None]) -> None:
         """Run ``call`` on a thread, and wait briefly. It is dropped while an earlier call is overdue."""
