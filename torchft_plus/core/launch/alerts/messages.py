@@ -12,7 +12,10 @@ FORMAT = 1
 _LONGEST_MESSAGE = 1000
 _SHORTEST_SECRET = 6
 """A shorter value, such as "1" or "INFO", is part of too many other words."""
-_SECRET_NAME = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|HOOK|KEY(?![A-Z])", re.IGNORECASE)
+_SECRET_NAME = re.compile(
+    r"TOKEN|SECRET|PASS|CREDENTIAL|AUTH|COOKIE|BEARER|HOOK|(KEYS?|DSN|SAS|JWT|_PAT|_PW)(?![A-Z])",
+    re.IGNORECASE,
+)
 _LOGIN_IN_URL = re.compile(r"(?<=://)[^/\s]*@")
 _QUERY_IN_URL = re.compile(r"(://[^\s?]*\?)[^\s)'\"]*")
 _SEQUELS = {
