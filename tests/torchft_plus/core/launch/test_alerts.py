@@ -274,7 +274,7 @@ def test_a_batch_job_says_whether_another_launch_follows(
     assert [(alert["exit_code"], alert["continues"]) for alert in received(tmp_path)] == [(status, continues)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_reports_its_troubles_and_its_end_through_a_command_that_fails(tmp_path):
     words = ["sh", "-c", f"cat >> {tmp_path}/alerts; exit 1"]
     step = f"""
