@@ -14,7 +14,8 @@ def document(report: dict[str, Any] | None = None) -> str:
     assets = resources.files("lighthouse.page") / "assets"
     html, style = ((assets / name).read_text(encoding="utf-8") for name in ("page.html", "page.css"))
     script = "".join(
-        (assets / name).read_text(encoding="utf-8") for name in ("parts.js", "charts.js", "training.js", "page.js")
+        (assets / name).read_text(encoding="utf-8")
+        for name in ("parts.js", "charts.js", "training.js", "page.js")
     )
     policy = f"default-src 'none'; img-src data:; connect-src 'self'; style-src {_hash(style)}; script-src {_hash(script)}"
     # Insert the report last, so that its text cannot be mistaken for a placeholder.

@@ -93,7 +93,9 @@ def test_a_killed_test_leaves_no_process_and_the_next_cluster_removes_its_cgroup
         "--disable-plugin-autoload",
         f"--basetemp={tmp_path}/base",
     ]
-    variables = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (HERE, ROOT / "tests")))}
+    variables = os.environ | {
+        "PYTHONPATH": os.pathsep.join(map(str, (HERE, ROOT / "tests", ROOT / "tests/e2e")))
+    }
     with subprocess.Popen(
         command, cwd=tmp_path, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as owner:
