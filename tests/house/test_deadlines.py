@@ -26,6 +26,7 @@ AFTER_AN_ORDER_TO_STOP = {
 }
 NOT_DEADLINES = {
     "lighthouse/core/blame.py": "MAX_DELAY_MS",
+    "lighthouse/history/bad_hosts.py": "_DAY_S",
     "lighthouse/history/charts.py": "_IDLE_AFTER_S",
     "lighthouse/history/stragglers.py": "_ALWAYS_S _LEAST_S _LONG_WAIT_S _RECOVERY_S",
     "torchft_plus/core/communicators/gloo.py": "_NEVER",

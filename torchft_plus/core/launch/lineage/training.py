@@ -117,11 +117,9 @@ def _related(last: str, launches: Sequence[Provenance]) -> list[Provenance]:
                 found.append(other.id)
         newest |= dict.fromkeys([*certain, *likely], launch)
     reached = {last}
-    waiting = [last]
-    while waiting:
-        new = set(before.get(waiting.pop(), ())) - reached
-        reached |= new
-        waiting += new
+    for launch in reversed(launches):  # A predecessor has begun earlier.
+        if launch.id in reached:
+            reached.update(before[launch.id])
     return [launch for launch in launches if launch.id in reached]
 
 
