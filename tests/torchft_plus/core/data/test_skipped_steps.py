@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import sqlite3
 import urllib.error
 
 import pytest
@@ -92,7 +93,8 @@ IN_WORKER = (
         (EOFError(), True),
         (RuntimeError("Caught ClientError.\nbotocore.exceptions.ClientError: SlowDown"), True),
         (ValueError('Caught ValueError.\n  File "/site-packages/s3fs/core.py"\nValueError: no answer'), True),
-        (FileNotFoundError(errno.ENOENT, "No such file", "connection.jpg"), False),
+        (RuntimeError("Triton Error [CUDA]: an illegal memory access was encountered"), True),
+        (sqlite3.OperationalError("database is locked"), True),
         (RuntimeError("CUDA error: device-side assert triggered"), False),
         (RuntimeError(IN_WORKER + "stack expects each tensor to be equal size"), False),
         (RuntimeError("CUDA error: uncorrectable ECC error encountered"), True),
@@ -105,3 +107,16 @@ IN_WORKER = (
 )
 def test_errors_of_hosts_and_servers_are_not_those_of_a_row(error, passes):
     assert may_pass(error) == passes
+
+
+@pytest.mark.parametrize("in_worker", [False, True])
+def test_a_missing_file_is_a_rows_fault_only_while_its_folder_has_others(tmp_path, in_worker):
+    sample = tmp_path / "mount/connection.jpg"
+    with pytest.raises(FileNotFoundError) as raised:
+        sample.read_bytes()
+    error = FileNotFoundError(f"{IN_WORKER}{raised.value}") if in_worker else raised.value
+    assert may_pass(error)
+    sample.parent.mkdir()
+    assert may_pass(error)
+    sample.with_name("other.jpg").touch()
+    assert not may_pass(error)

@@ -1,10 +1,11 @@
 """Says on which batch a rank has failed, and decides from the failures of one step whether the data is at fault (rule E11).
 
-The barrier service keeps a line for each process that has failed on a batch, so the decision needs no launcher. Pure.
+The barrier service keeps a line for each process that has failed on a batch, so the decision needs no launcher.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import tarfile
 import traceback
@@ -23,12 +24,15 @@ _IN_NETWORK_CODE = re.compile(
 )
 """Finds them in a traceback. torch passes on a worker's error as the text of one, often with another class."""
 _OF_HOSTS = re.compile(
-    r"out of memory|allocate memory|bad_alloc|(CUDA|HIP|cuDNN) error|CUBLAS_STATUS|ECC error|NCCL|gloo"
-    r"|DataLoader worker \(pid|shared memory|connection|timed out|timeout|unavailable",
+    r"out of memory|allocate memory|bad_alloc|(CUDA|HIP|cuDNN) error|\[(CUDA|HIP)\]|CUBLAS_STATUS|ECC error|NCCL|gloo"
+    r"|illegal memory|no space left|DataLoader worker \(pid|shared memory|is locked|connection|timed out|timeout"
+    r"|unavailable",
     re.IGNORECASE,
 )
 _BAD_INDEX = "device-side assert"
 """What a GPU reports for a token or a label that is out of range."""
+_MISSING_FILE = re.compile(r"No such file[\w ]*: '(.+)'")
+"""An error from a worker has no ``filename``."""
 _LINE = re.compile(r"(.+) batch (\d+) (\d+) of step (\d+) with (\S+) held (\d+)")
 
 
@@ -111,13 +115,24 @@ def _may_pass(error: BaseException) -> bool:
     text = "".join(traceback.format_exception(error, chain=False))
     if _IN_NETWORK_CODE.search(text):
         return True
+    # The lines of code in a worker's traceback may have any word.
+    message = re.sub(r"(?m)^ .*", "", str(error))
+    if isinstance(error, FileNotFoundError):
+        missing = _MISSING_FILE.search(message)
+        return missing is None or not _has_files(os.path.dirname(missing[1]) or os.curdir)
     if isinstance(error, OSError):
-        # One sample's file may be missing or damaged.
-        return not (isinstance(error, FileNotFoundError) or "/PIL/" in text)
-    message = re.sub(
-        r"(?m)^ .*", "", str(error)
-    )  # The lines of code in a worker's traceback may have any word.
-    return isinstance(error, RuntimeError) and _BAD_INDEX not in message and bool(_OF_HOSTS.search(message))
+        return "/PIL/" not in text  # One sample's image may be damaged.
+    may_quote_row = isinstance(error, ValueError | TypeError | LookupError | AssertionError)
+    return not may_quote_row and _BAD_INDEX not in message and bool(_OF_HOSTS.search(message))
+
+
+def _has_files(folder: str) -> bool:
+    """Return False if the folder is missing or empty, as it is while its file system is not mounted."""
+    try:
+        with os.scandir(folder) as entries:
+            return next(entries, None) is not None
+    except OSError:
+        return False
 
 
 @contextmanager

@@ -49,7 +49,8 @@ class BatchBlame(StepObserver):
 
     def has_peer_raised(self, error: BaseException) -> bool:
         """Return whether this group has taken over a batch on which another has raised the same kind of error."""
-        return any(one.error_type == bad_batches.type_of(error) for one in self.of_peers)
+        is_same = any(one.error_type == bad_batches.type_of(error) for one in self.of_peers)
+        return is_same and not bad_batches.may_pass(error)
 
     def failure_of(self, error: BaseException) -> BatchFailure | None:
         """Log the batch on which ``error`` was raised. Return None if there is none, or if the data cannot be the cause."""
