@@ -113,7 +113,7 @@ def schedule_of(settings: Settings) -> Schedule:
         symptom = random.choice(list(Symptom))
         return Flap((culprit,), down_ms, up_ms, symptom, random.choice((0, 5_000, 30_000)), **details)
 
-    choices = [
+    choices: list[tuple[Flap, ...]] = [
         (flap(first),),
         (flap(first),),
         (flap(first, peer=second),),

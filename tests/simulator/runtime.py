@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from lighthouse.common.events import EventLog
 from lighthouse.common.messages import Down, GiveUp, Head
-from lighthouse.common.wire import Order
+from lighthouse.common.wire import Order, SaveOrder
 from simulator.cluster import Cluster
 from simulator.doubles.collective import Backend
 from simulator.doubles.donors import Server
@@ -97,7 +97,7 @@ class _WatchedLeader(LeaderControlThread):
     def report_end(self, timeout_ms: int) -> None:
         """Do nothing: the launcher's exit report, which can also be lost, models this call."""
 
-    def _on_lighthouse(self, message: Down | Order) -> None:
+    def _on_lighthouse(self, message: Down | Order | SaveOrder) -> None:
         if isinstance(message, Order) and self.core is not None and self.core.adopted is not None:
             self.cluster.world.hit("a group is drained")
             if self.group.drained_at is None:

@@ -558,7 +558,10 @@ def read_document(path: Path, text: str | None = None) -> dict[str, Any]:
 
 
 _COMMANDS = ("command", "stock_command", "ssh_command", "host_check", "notice_command", "alert_command")
-_NUMBERS_AS_TEXT = {"launch": (*_COMMANDS, "slurm_job", "workers"), "fault_tolerance": ("job_id",)}
+_NUMBERS_AS_TEXT = {
+    "launch": (*_COMMANDS, "slurm_job", "workers"),
+    "fault_tolerance": ("job_id", "skip_data"),
+}
 
 
 def _with_numbers_as_text(document: Mapping[str, Any]) -> dict[str, Any]:

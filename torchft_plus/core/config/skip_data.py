@@ -43,7 +43,7 @@ class SkippedSteps:
             span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
             if not span or span.start < 1:
                 raise ConfigError(
-                    f'{KEY} has "{entry[:40]}": list steps from 1 up and ascending ranges of them, as in "12,40-45".'
+                    f'{KEY} is invalid at "{entry[:40]}": list steps from 1 up and ascending ranges of them, as in "12,40-45".'
                 )
             spans.append(span)
         return cls.of(spans)

@@ -295,3 +295,8 @@ def test_every_key_is_documented_and_nothing_else(cls: type[Any], section: str) 
     for key, default in documented:
         if default and default not in ("timeout_ms", "launch.replicas", "min_replica_size"):
             assert load_table(cls, tomllib.loads(f"{key} = {default}"), "table") == cls(), key
+
+
+def test_a_single_skipped_step_may_be_a_number(tmp_path):
+    text = GOOD.replace("[fault_tolerance]", "[fault_tolerance]\nskip_data = 12")
+    assert load(tmp_path, text).fault_tolerance.skip_data == "12"

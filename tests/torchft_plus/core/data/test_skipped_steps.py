@@ -31,7 +31,7 @@ def test_entries_are_merged_in_any_order():
 
 @pytest.mark.parametrize("text", ["0", "5-3", "-4", "4-", "1-2-3", "[12]", "twelve", "1.5", "²", "9" * 30])
 def test_a_wrong_value_names_the_key_and_the_form(text):
-    with pytest.raises(ConfigError, match=r'skip_data has .* as in "12,40-45"'):
+    with pytest.raises(ConfigError, match=r'skip_data is invalid at .* as in "12,40-45"'):
         resolve_options({}, {"TORCHFT_PLUS_SKIP_DATA": text})
 
 

@@ -147,8 +147,9 @@ def _has_finished(iterator: object) -> bool:
 
 
 def _begin_worker(stock: Callable[[int], object] | None, worker: int) -> None:
-    create = _DatasetKind.create_fetcher
-    _DatasetKind.create_fetcher = staticmethod(lambda *given, **named: _guard(create(*given, **named)))
+    kinds: Any = _DatasetKind
+    create = kinds.create_fetcher
+    kinds.create_fetcher = staticmethod(lambda *given, **named: _guard(create(*given, **named)))
     if stock is not None:
         stock(worker)
 
@@ -207,11 +208,11 @@ class _Surviving(Iterator[Any]):
             return _Failure(error, obstacle)
 
 
-def _parents(iterator: object) -> list[Any]:
+def _parents(iterator: Any) -> list[Any]:
     return list(getattr(iterator, "_parents", ()))
 
 
-def _advance_grain(last: object) -> str:
+def _advance_grain(last: Any) -> str:
     """Move each indexed source before ``last`` past a row that raises. Return why that is impossible, or an empty string.
 
     A stream needs nothing, because it has handed over the row on which a later stage has raised.
