@@ -594,7 +594,7 @@ INTERFACES = (
             Names(
                 "transformers.trainer:Trainer",
                 has="create_accelerator_and_postprocess evaluate get_total_train_batch_size predict save_model train"
-                " init_hf_repo push_to_hub is_world_process_zero",
+                " init_hf_repo push_to_hub is_world_process_zero log",
             ),
             Names("accelerate.accelerator:Accelerator", has="is_fsdp2 parallelism_config"),
         ),
