@@ -24,6 +24,7 @@ from lighthouse.common.messages import Head
 from lighthouse.common.reservations import Code, Reservation
 from lighthouse.history.programs import changed_parts, some
 from torchft_plus.core.manager.job.services import JobServices
+from torchft_plus.core.manager.job.skipped_data import SkippedData
 from torchft_plus.core.manager.settings import SettingsError
 from torchft_plus.core.manager.start import fixed_settings
 from torchft_plus.core.manager.start.same_program import launch_refusal
@@ -237,7 +238,11 @@ class ResumeProof:
         if self._has_other_seed and not self._is_restart:
             text = self._from_leader(lambda: self._against_start(record)).text
             self._conclude_start(Finding(Answer.DIFFERENT, text))
-        if all(self._job.group.exchange(bool(found))):
+        skips = self._job.parts.get(SkippedData).planned.schedule()
+        is_dropped = any(
+            step == head.step + 1 for step, _ in skips
+        )  # The job will not read the recorded batch.
+        if all(self._job.group.exchange(bool(found) and not is_dropped)):
             self.expected = found[0]
         else:
             self._conclude(self._settle(_NO_BATCH))

@@ -45,8 +45,8 @@ class StepKeeper(FolderKeeper):
         """Held while files move to or from their place aside."""
         self._complete: list[int] = []
         """The steps that the last pruning has found complete. The next does not ask about them again."""
-        self._extra: set[int] = set()
-        """Those of them that do not count towards ``keep_latest_k``."""
+        self._is_extra: dict[int, bool] = {}
+        """By step, whether it does not count towards ``keep_latest_k``. Only other writers' steps cost a request."""
         port.prune_through(lambda saving, prune: self.later(partial(self._prune, saving, prune), _NOT_PRUNED))
 
     # --- the history ---
@@ -100,8 +100,9 @@ class StepKeeper(FolderKeeper):
             self.folder.remove_empty_aside(step)
         return is_in_place
 
-    def saved(self, step: int) -> None:
+    def saved(self, step: int, is_extra: bool = False) -> None:
         """Call when a save is complete."""
+        self._is_extra[step] = is_extra
         self.later(partial(self._tidy, step, self._port.keep), "what an earlier save has left remains")
 
     def _tidy(self, saved: int, keep: int) -> None:
@@ -127,13 +128,10 @@ class StepKeeper(FolderKeeper):
                 [*self._complete, saving]
             )  # The running save does not count either way.
             complete = [step for step in steps.current if step < saving and step not in steps.aside]
-            self._extra = {
-                step
-                for step in complete
-                if (step in self._extra if step in self._complete else self.folder.is_extra(step))
-            }
+            for step in set(complete).difference(self._is_extra.copy()):
+                self._is_extra[step] = self.folder.is_extra(step)
             self._complete = complete
-            regular = replace(steps, current=[step for step in steps.current if step not in self._extra])
+            regular = replace(steps, current=[step for step in steps.current if not self._is_extra.get(step)])
             prune(lambda step, keep: regular.is_superseded(step, saving, keep))
 
 
@@ -190,7 +188,7 @@ class StepWrite:
         if self._is_extra:
             mark = partial(self._keeper.folder.mark_extra, self._step)
             self._keeper.later(mark, f"step-{self._step} counts towards keep_latest_k")
-        self._keeper.saved(self._step)
+        self._keeper.saved(self._step, self._is_extra)
 
     def discard(self) -> None:
         """Remove what a failed save has left, because it would use disk space. Raises OSError."""
