@@ -292,7 +292,11 @@ def test_a_save_makes_about_as_many_requests_as_the_stock_jobs(tmp_path, writer,
         for step in (10, 11, 12):
             mount.requests.clear()
             ended = threading.Event()
+            pruned.clear()
             (disk or stock).save(step, False)
+            if disk:
+                disk._keeper().await_upkeep(60)
+            pruned.set()
             (disk._context.port.checkpoints.upload() if disk else stock.save_future).add_done_callback(
                 lambda _, ended=ended: ended.set()
             )
@@ -307,7 +311,14 @@ def test_a_save_makes_about_as_many_requests_as_the_stock_jobs(tmp_path, writer,
             )
         return counts
 
+    def write_after_pruning(name, paths):
+        """If the write wins that race, torchtitan's pruning makes two more requests, in either job."""
+        if name == "mkdir" and re.search(r"/step-1\d$", str(paths[0])):
+            assert pruned.wait(60)
+
+    pruned = threading.Event()
     mount = Mount()
+    mount.fault = write_after_pruning
     monkeypatch.setattr(threading.current_thread(), "mount", mount, raising=False)
     monkeypatch.setattr(owner, "_HEARTBEAT_EVERY_S", 3600)
     monkeypatch.setattr(deadlines, "SILENT_OWNER_S", 3600)
