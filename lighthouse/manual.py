@@ -12,7 +12,7 @@ _PARTS = {
     "Start": "quickstart how-it-works verify",
     "TorchTitan": "torchtitan constant-batch checkpoints torchtitan-components diloco gpus",
     "Clusters": "clusters/README clusters/slurm clusters/kubernetes clusters/hosts security lighthouse",
-    "Operate": "monitoring scaling updates restarts hangs bad-data fault-injection troubleshooting",
+    "Operate": "monitoring alerts scaling updates restarts hangs bad-data fault-injection troubleshooting",
     "Other trainers": "scripts pytorch frameworks trainer accelerate lightning data"
     " saving autosave large-models reinforcement-learning from-torchft",
     "Rules behind the guides": "reference/verification reference/torchtitan-plugin reference/batches reference/checkpoint-folders"
