@@ -38,6 +38,8 @@ EPOCHS = itertools.count(1000)
 def project(tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
+    # Other workers give out the same quorum ids, so their launches must not be found.
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     Path("run.toml").write_text(RUN_FILE)
 
 
