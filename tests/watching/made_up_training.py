@@ -178,7 +178,7 @@ def a_month(root: Path, launches: int, failures: int = 10) -> MadeUpTraining:
             n = number * failures + turn
             message = (
                 f"DistBackendError: [rank {n % 8}] 10.0.{n % 251}.7:{n} fe80::{n:x} closed by pid {n} at 0x{n:x}ff",
-                f"OutOfMemoryError: tried to allocate {n / 7:.2f} {'MG'[n % 2]}iB for /tmp/tmp{'abcxyz'[n % 6]}q/{n}.bin",
+                f"OutOfMemoryError: tried to allocate {n / 7:.2f} {'MG'[n % 2]}iB for /scratch/tmp{'abcxyz'[n % 6]}q/{n}.bin",
                 "",
             )[n % 3]
             launch.train(launch.step + 2).fail(f"g{n % 4}", message=message).train(launch.step + 1).restart()

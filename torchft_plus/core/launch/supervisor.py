@@ -144,7 +144,7 @@ class Supervisor:
         chaos: The faults to inject. Defaults to those of the run file.
         is_stock_job: The program is not meant to create a Manager.
         run_id: The result of ``run_id.of_launch``, or the one that an earlier launcher of this launch has logged.
-        alerts: Is told what needs a person before the run's end.
+        alerts: Receives the problems that need attention while the run continues.
 
     Raises:
         ConfigError: The run file's hosts cannot be obtained.

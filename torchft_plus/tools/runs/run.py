@@ -223,7 +223,7 @@ def supervise(
 
     ``chaos`` replaces the file's faults, and leaves the verdict to the caller. With ``is_stock_job`` the program is not
     meant to create a Manager, so nothing is said about its steps. With ``may_be_restart`` the launch may continue an
-    earlier one of the same submission, which a trial never does. ``alerts`` is told what needs a person before the end.
+    earlier one of the same submission, which a trial never does. ``alerts`` receives problems during the run.
 
     Raises:
         ConfigError: The run file or the machine is unfit. Nothing was started.

@@ -35,7 +35,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """What the command is told."""
+    """An event that the command receives."""
 
     kind: Kind
     text: str
